@@ -5,8 +5,10 @@ Invariant: only `apply` without --dry-run modifies a data directory, and only af
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -17,10 +19,11 @@ import msgspec
 from kvstore.base.limits import MIB
 from kvstore.base.private_files import create_private
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
+from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text, read_bounded
 from kvstore.recovery.carry_out import carry_out
+from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
 from kvstore.recovery.plan import Fate, NoPlan, Plan, ShardPlan, make_plan
 from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, stopped_node, survey
 
@@ -28,13 +31,13 @@ WARNING = """\
 WARNING: this recovery bypasses the quorum and can lose data.
 - Writes stored only on the lost nodes are gone, even if they were acknowledged.
 - Writes that were never acknowledged may have taken effect.
-- A recent transaction that spans shards may be left partly applied.
 - Retries of earlier writes may be rejected, or applied twice if their stored results were lost.
 - Wipe the nodes that are not in the plan: they must never restart with their old data. The new cluster rejects
   them, but clients that reach them would read stale data.
 If you have a recent backup, kvctl restore into a new cluster is safer."""
 
 FILE_BYTES_MAX = 256 * MIB
+SHOWN_MAX = 20  # findings of each kind in a summary
 
 Read = TypeVar("Read", NodeSurvey, Plan)
 
@@ -49,6 +52,7 @@ def recover() -> None:
     3. On any machine:     kvctl recover plan n1.json n4.json --out plan.json
     4. On each survivor:   kvctl recover apply DIR --plan plan.json --dry-run, then without --dry-run
     5. Start the survivors, then new nodes with --join; kvctl node remove the lost ones.
+    6. On any survivor:    kvctl recover report DIR, and check what could not be repaired.
     """
 
 
@@ -121,11 +125,27 @@ def _print_summary(plan: Plan, shards: Sequence[ShardPlan]) -> None:
     for shard in shards:
         if shard.keeper:
             click.echo(_line(plan, shard))
+    _print_findings(plan.findings, SHOWN_MAX)
+
+
+def _print_findings(findings: Sequence[Finding], limit: int) -> None:
+    counts: Counter[tuple[str, bool]] = Counter()
+    for one in findings:
+        counts[one.kind, one.repaired] += 1
+        if counts[one.kind, one.repaired] <= limit:
+            where = f"keyspace {one.keyspace}: " if one.keyspace else ""
+            click.echo(f"{'repaired' if one.repaired else 'CHECK'}: {where}{one.message}")
+    if hidden := sum(max(0, count - limit) for count in counts.values()):
+        click.echo(f"{hidden:,} more findings are in the plan file")
+    unrepaired = sum(not one.repaired for one in findings)
+    click.echo(f"references between shards: {len(findings) - unrepaired:,} repaired, {unrepaired:,} to check")
 
 
 def _line(plan: Plan, shard: ShardPlan) -> str:
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(shard.stamp / 1_000)) if shard.stamp else "never"
     line = f"shard {shard.group}: recovers from {plan.nodes[shard.keeper]} alone; last flushed write {when}"
+    if shard.kept_stamp:
+        line += f"; keeps its writes up to revision {shard.kept_revision} ({time_text(shard.kept_stamp)})"
     if shard.unsure:
         line += f"; {shard.unsure} entries that may never have been acknowledged take effect"
     if shard.cut:
@@ -148,7 +168,10 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
     try:
         async with stopped_node(directory) as node:
             own = [shard for shard in plan.shards if node.identity.node in shard.fates]
-            _print_summary(plan, own)
+            if target.json:
+                print_json(msgspec.to_builtins(msgspec.structs.replace(plan, shards=tuple(own))))
+            else:
+                _print_summary(plan, own)
             note(WARNING)
             if dry_run:
                 note(f"nothing was changed in {directory}")
@@ -158,4 +181,27 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
             changed = await carry_out(node, plan)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
-    click.echo(f"{directory}: {len(changed)} shards changed; start the node once all survivors have applied the plan")
+    done = f"{directory}: {len(changed)} shards changed; start the node once all survivors have applied the plan"
+    click.echo(done, err=target.json)
+
+
+@recover.command("report")
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@kvctl_command
+async def report_command(target: Target, directory: Path) -> None:
+    """Show what recoveries repaired and what is left to check. The node may be running."""
+    if not os.access(directory / "FORMAT", os.R_OK):
+        raise CommandFailed("BAD_INPUT", f"{directory} is not a kvstore data directory that this user can read")
+    reports = {}
+    for path in report_paths(directory):
+        try:
+            reports[path] = read_report(path)
+        except (OSError, msgspec.MsgspecError) as error:
+            raise CommandFailed("BAD_INPUT", f"{path}: {error}") from None
+    if target.json:
+        print_json(msgspec.to_builtins(list(reports.values())))
+        return
+    for path, report in reports.items():
+        click.echo(f"{path}:")
+        _print_findings(report.findings, len(report.findings))
+    note("when all is checked, remove the file on every survivor" if reports else f"{directory} has no recovery report")

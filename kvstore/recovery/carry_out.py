@@ -6,6 +6,7 @@ only voter, and each dropped replica gets a tombstone. The node deletes tombston
 Invariant: a plan is refused once the node has run after it, since it would discard new members and their writes.
 Invariant: a kept replica is the only voter, its membership epoch exceeds all earlier ones, and no unapplied entry
            changes its membership or range.
+Invariant: a shard's repairs are appended once, in the same write as the rise of its revision and after it.
 Invariant: no shard or keyspace id that a survivor has seen is reused, even if the kept meta replica is stale.
 """
 
@@ -21,11 +22,12 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.meta.keyspace_tombstones import tombstone_writes
-from kvstore.operations import Mutation, Put, encode
+from kvstore.operations import Put, encode
+from kvstore.recovery.findings import Report, save_report
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.revisions import raised_image, raising_operation
-from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey
-from kvstore.state.command import Write, encode_payload
+from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey_replicas
+from kvstore.state.command import DecodedWrite, Write, encode_payload
 from kvstore.state.shard_meta import decode_meta, encode_meta
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity, ShardImage
 from raft import Entry, EntryKind
@@ -47,10 +49,15 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
     begun = identity.cluster == plan.new_cluster
     if begun and identity.boots != identity.recovered:
         raise NotUsable(f"{node.path}: the node has run since this plan was applied; survey all nodes again")
-    found = {replica.group: replica for replica in survey(node).replicas}
+    found = {replica.group: replica for replica in survey_replicas(node)}
     own = [shard for shard in plan.shards if identity.node in shard.fates]
     for shard in own:
         _check(node, shard, found.get(shard.group), begun=begun)
+    if plan.findings:
+        try:
+            save_report(node.path, Report(plan.new_cluster, plan.findings))
+        except OSError as error:
+            raise NotUsable(f"{node.path}: the report cannot be written: {error.strerror}") from None
     renewed = msgspec.structs.replace(identity, cluster=plan.new_cluster, recovered=identity.boots)
     node.log.set_node_identity(renewed)
     changed = []
@@ -62,9 +69,9 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
         if fate is Fate.KEEP:
             await _keep(node, replica)
             if shard.group == META_SHARD:
-                await _update_records(node, replica, plan)
+                await _update_records(node, replica, shard, plan)
             else:
-                await _raise_revision(node, replica, shard.revision or replica.revision, plan)
+                await _update_data(node, replica, shard, plan)
         else:
             tombstone = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
             write = LogWrite(group=shard.group, identity=tombstone, destroy=True)
@@ -83,6 +90,11 @@ def _check(node: StoppedNode, shard: ShardPlan, replica: ReplicaSurvey | None, *
         raise NotUsable(
             f"{node.path}: shard {shard.group} has changed since the survey; keep the node stopped and survey it again"
         )
+    try:
+        for operations in shard.repairs:
+            DecodedWrite.decode(Write(0, b"", 0, 0, msgspec.Raw(operations)))
+    except DamagedRecord as error:
+        raise NotUsable(f"the plan's repairs of shard {shard.group} are corrupt: {error}") from None
 
 
 def _is_alone(replica: ReplicaSurvey) -> bool:
@@ -109,15 +121,16 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
         await _write_durably(node, lambda done: node.state.create_shard(group, image, done))
 
 
-async def _update_records(node: StoppedNode, records: ReplicaSurvey, plan: Plan) -> None:
+async def _update_records(node: StoppedNode, records: ReplicaSurvey, shard: ShardPlan, plan: Plan) -> None:
     """Raise the id counters and repeat the deletions in a final log entry, which overrides earlier ones. Idempotent."""
     puts = [Put(0, key, b"%d" % plan.next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
     puts += tombstone_writes(plan.deleted)
-    await _append(node, records, puts)
+    await _append(node, records, [*shard.repairs, encode(puts)])
 
 
-async def _raise_revision(node: StoppedNode, replica: ReplicaSurvey, seen: int, plan: Plan) -> None:
-    group = replica.group
+async def _update_data(node: StoppedNode, replica: ReplicaSurvey, shard: ShardPlan, plan: Plan) -> None:
+    """Raise the revision and append the repairs. Idempotent."""
+    group, seen = replica.group, shard.revision or replica.revision
     image = node.state.shards()[group]
     if decode_meta(image.meta).merging is not None:
         await _write_durably(node, lambda done: node.state.create_shard(group, raised_image(image, seen), done))
@@ -128,16 +141,20 @@ async def _raise_revision(node: StoppedNode, replica: ReplicaSurvey, seen: int, 
     except DamagedRecord as error:
         raise NotUsable(f"{node.path}: the log of shard {group} is corrupt: {error}") from None
     if operation is not None:
-        await _append(node, replica, [operation])
+        await _append(node, replica, [encode([operation]), *shard.repairs])
 
 
-async def _append(node: StoppedNode, replica: ReplicaSurvey, operations: Sequence[Mutation]) -> None:
+async def _append(node: StoppedNode, replica: ReplicaSurvey, encoded: Sequence[bytes]) -> None:
+    """Append one entry for each list of operations, all in one write."""
     assert replica.descriptor is not None
-    write = Write(replica.descriptor.version, b"", 0, 0, msgspec.Raw(encode(operations)))
+    writes = [Write(replica.descriptor.version, b"", 0, 0, msgspec.Raw(operations)) for operations in encoded]
     log = node.log.open_group(replica.group, verify_from=replica.applied)
     last = log.last_index()
-    entry = Entry(log.term(last), last + 1, EntryKind.NORMAL, encode_payload(replica.stamp, [write]))
-    await _write_durably(node, lambda done: node.log.submit([LogWrite(group=replica.group, entries=[entry])], done))
+    entries = [
+        Entry(log.term(last), index, EntryKind.NORMAL, encode_payload(replica.stamp, [write]))
+        for index, write in enumerate(writes, last + 1)
+    ]
+    await _write_durably(node, lambda done: node.log.submit([LogWrite(group=replica.group, entries=entries)], done))
 
 
 def alone(image: ShardImage, replica_id: int, node: str) -> ShardImage:

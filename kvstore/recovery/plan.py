@@ -18,6 +18,9 @@ import msgspec
 from kvstore.backup.cover import Overlap, gaps
 from kvstore.base.ids import DEFAULT_KEYSPACE, META_SHARD, SYSTEM_KEYSPACE
 from kvstore.base.shards import keyspace_range
+from kvstore.operations import encode
+from kvstore.recovery.findings import Finding
+from kvstore.recovery.repairs import find_repairs
 from kvstore.recovery.survey import FORMAT, NodeSurvey, ReplicaSurvey
 
 ID_STEP = 1_000
@@ -42,6 +45,9 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     cut: int = 0  # entries discarded, starting at a membership change, split or merge not known to be committed
     damaged: bool = False
     revision: int = 0  # the highest flushed in its keyspace, which a missed merge could have passed to this shard
+    kept_revision: int = 0  # at the end of the kept log: later writes are lost
+    kept_stamp: int = 0  # likewise
+    repairs: tuple[bytes, ...] = ()  # the encoded operations of each entry to append; `Plan.findings` describes them
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -52,6 +58,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     next_id: int  # next shard or keyspace id, if the meta group is recovered from one replica
     shards: tuple[ShardPlan, ...]
     deleted: tuple[int, ...] = ()  # keyspace numbers
+    findings: tuple[Finding, ...] = ()  # the broken references between shards; unrepaired ones first
 
     @property
     def lost(self) -> list[ShardPlan]:
@@ -95,7 +102,9 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
     reasons += _uncovered(plan, surveys)
     if reasons:
         raise NoPlan(reasons)
-    return plan
+    repairs, findings = find_repairs({shard.group: shard.keeper for shard in shards}, surveys)
+    shards = [msgspec.structs.replace(one, repairs=tuple(map(encode, repairs.get(one.group, ())))) for one in shards]
+    return msgspec.structs.replace(plan, shards=tuple(shards), findings=tuple(findings))
 
 
 def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -> ShardPlan | None:
@@ -128,6 +137,8 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
         cut=kept.last_index - end,
         damaged=kept.damaged,
         revision=_highest_revision(kept, surveys),
+        kept_revision=kept.references.revision if kept.references else 0,
+        kept_stamp=kept.references.stamp if kept.references else 0,
     )
 
 

@@ -14,7 +14,7 @@ import msgspec
 from kvstore.base.limits import REVISION_RESTORED_MAX
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Restore
-from kvstore.recovery.survey import entries_after
+from kvstore.recovery.replay import entries_after
 from kvstore.state.command import DecodedWrite, decode_payload
 from kvstore.state.shard_meta import decode_meta, encode_meta
 from kvstore.storage.protocol import GroupLog, ShardImage

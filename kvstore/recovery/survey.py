@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,25 +17,27 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import META_SHARD
-from kvstore.base.limits import LMDB_MAP_BYTES
+from kvstore.base.limits import LMDB_MAP_BYTES, MIB
 from kvstore.base.shards import ShardDescriptor
 from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces, take_next_number
-from kvstore.meta.policy import Policy
+from kvstore.meta.policy import Policy, read_policy
 from kvstore.meta.shard_ids import take_next
-from kvstore.state.command import decode_payload
+from kvstore.recovery.records import PolicySeen, RecordsSeen
+from kvstore.recovery.references import References, references_of
+from kvstore.recovery.replay import entries_after, replayed, reshapes
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import ConfTuple, decode_meta
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import GroupLog, NodeIdentity, ShardImage
-from raft import Entry, EntryKind
 
 if TYPE_CHECKING:
     from kvstore.storage.log.store import LmdbLogStore
     from kvstore.storage.state.store import LmdbStateStore
 
 FORMAT = 1
-READ_BYTES = 1 << 20  # of log entries at a time
+REFERENCES_BYTES_MAX = 128 * MIB  # in one survey
+REFERENCES_SHARES = 8  # a replica may take this fraction of what is left
 
 
 class ReplicaSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -54,6 +56,7 @@ class ReplicaSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     descriptor: ShardDescriptor | None = None
     revision: int = 0
     stamp: int = 0  # timestamp in ms of the last applied write
+    references: References | None = None  # None: the meta group, a log that cannot be applied, or a survey by 0.3
 
     @property
     def voters(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
@@ -70,6 +73,8 @@ class NodeSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     next_id: int  # greater than every shard and keyspace id in local replicas, tombstones and records
     keyspaces: dict[str, int] = {}  # numbers by name; empty without a local meta replica
     deleted: tuple[int, ...] = ()  # keyspace numbers, from the local meta replica and the cached policy
+    records: RecordsSeen | None = None  # of the local meta replica
+    policy: PolicySeen = PolicySeen()  # the cached one
 
     def replica(self, group: int) -> ReplicaSurvey | None:
         return next((one for one in self.replicas if one.group == group), None)
@@ -126,13 +131,10 @@ def survey(node: StoppedNode) -> NodeSurvey:
     from kvstore.meta.policy_cache import PolicyCache  # needs POSIX
 
     groups = node.log.groups()
-    replicas = [
-        _survey_replica(node, group, identity.replica_id)
-        for group, identity in sorted(groups.items())
-        if not identity.tombstone
-    ]
+    replicas, records = _replay(node, survey_replicas(node))
     keyspaces, deleted, next_id = _records(node)
-    deleted |= deleted_in(PolicyCache(node.path / "policy", node.identity.cluster).current or Policy())
+    policy = PolicyCache(node.path / "policy", node.identity.cluster).current or Policy()
+    deleted |= deleted_in(policy)
     seen = [*groups, *deleted, *(one.descriptor.keyspace for one in replicas if one.descriptor is not None)]
     identity = node.identity
     return NodeSurvey(
@@ -143,7 +145,34 @@ def survey(node: StoppedNode) -> NodeSurvey:
         next_id=max(next_id, 1 + max(seen, default=0)),
         keyspaces=keyspaces,
         deleted=tuple(sorted(deleted)),
+        records=records,
+        policy=PolicySeen.of(policy),
     )
+
+
+def survey_replicas(node: StoppedNode) -> list[ReplicaSurvey]:
+    """Without their references. Raises NotUsable."""
+    groups = sorted(node.log.groups().items())
+    return [_survey_replica(node, group, identity.replica_id) for group, identity in groups if not identity.tombstone]
+
+
+def _replay(node: StoppedNode, replicas: list[ReplicaSurvey]) -> tuple[list[ReplicaSurvey], RecordsSeen | None]:
+    """Add what each replica holds once its log is applied."""
+    records, room = None, REFERENCES_BYTES_MAX
+    for at, replica in enumerate(replicas):
+        if not replica.usable:
+            continue
+        log = node.log.open_group(replica.group, verify_from=replica.applied)
+        # The plan reports a shard whose references are missing as unchecked.
+        with contextlib.suppress(DamagedRecord, AssertionError), replayed(node.state, replica.group, log) as state:
+            if replica.group == META_SHARD:
+                records = RecordsSeen(numbers_of(read_keyspaces(state)), PolicySeen.of(read_policy(state)))
+                continue
+            share = room // min(REFERENCES_SHARES, len(replicas) - at)
+            references = references_of(state, node.state, entries_after(log, 0), bytes_max=share)
+            room = max(0, room - len(msgspec.json.encode(references)))
+            replicas[at] = msgspec.structs.replace(replica, references=references)
+    return replicas, records
 
 
 def _records(node: StoppedNode) -> tuple[dict[str, int], set[int], int]:
@@ -205,19 +234,4 @@ def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> 
 def first_reshape(log: GroupLog, applied: int) -> int:
     """Return the index of the first membership change, split or merge step after `applied`, or 0. Raises
     DamagedRecord."""
-    return next((entry.index for entry in entries_after(log, applied) if _reshapes(entry)), 0)
-
-
-def entries_after(log: GroupLog, applied: int) -> Iterator[Entry]:
-    """Raises DamagedRecord."""
-    index = max(applied + 1, log.first_index())
-    while index <= log.last_index():
-        for entry in log.entries(low=index, high=log.last_index() + 1, bytes_max=READ_BYTES):
-            yield entry
-            index = entry.index + 1
-
-
-def _reshapes(entry: Entry) -> bool:
-    if entry.kind == EntryKind.CONF_CHANGE:
-        return True
-    return bool(entry.data) and decode_payload(entry.data).reshape is not None
+    return next((entry.index for entry in entries_after(log, applied) if reshapes(entry)), 0)

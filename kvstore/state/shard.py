@@ -227,6 +227,11 @@ class ShardState:
         return self._sessions.floor
 
     @property
+    def sessions(self) -> Sessions:
+        """Callers only read it."""
+        return self._sessions
+
+    @property
     def session_count(self) -> int:
         return len(self._sessions.table)
 

@@ -18,8 +18,9 @@ from kvstore.operations import Put, Restore, encode
 from kvstore.recovery import carry_out as carry_out_module
 from kvstore.recovery.carry_out import CONF_STEP, alone, carry_out
 from kvstore.recovery.plan import Fate, Plan, make_plan
+from kvstore.recovery.replay import entries_after
 from kvstore.recovery.revisions import REVISION_STEP
-from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, entries_after, stopped_node, survey
+from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, stopped_node, survey
 from kvstore.state.command import DecodedWrite, Split, Write, decode_payload, encode_payload
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Merging, ShardMeta, StateLimits, decode_meta, encode_meta

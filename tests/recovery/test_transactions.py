@@ -18,7 +18,7 @@ CASES = {  # the steps that survive -> whether the anchor's key and the other ke
     ("prepare anchor", "prepare other", "decide"): [True, True],
     ("prepare anchor", "prepare other"): [False, False],
     ("prepare other",): [False, False],
-    ("prepare anchor", "prepare other", "resolve"): [False, True],
+    ("prepare anchor", "prepare other", "resolve"): [True, True],
     ("prepare anchor", "decide"): [True, False],
 }
 
@@ -39,7 +39,7 @@ def steps_of(case, stamp):
 
 
 @pytest.mark.slow
-async def test_locked_parts_follow_a_surviving_decision_and_abort_without_one(tmp_path, monkeypatch):
+async def test_locked_parts_are_committed_on_any_proof_and_aborted_without_one(tmp_path, monkeypatch):
     started, start_modules = [], node_module.start_modules
     monkeypatch.setattr(
         node_module, "start_modules", lambda shards, *rest: started.append(shards) or start_modules(shards, *rest)
@@ -64,6 +64,11 @@ async def test_locked_parts_follow_a_surviving_decision_and_abort_without_one(tm
         await cluster.kill("n3")
         await cluster.stop("n1")
         plan = make_plan([await look_at(tmp_path / "n1")], new_cluster="f" * 32)
+        assert [(one.repaired, one.keys) for one in plan.findings] == [
+            (False, keys_of(4)[:1]),
+            *sorted([(True, keys_of(1)), (True, keys_of(2)[1:]), (True, keys_of(3))]),
+        ]
+        assert (plan.findings[0].shards, plan.findings[0].ranges) == ((2, 3), (RANGES[1],))
         async with stopped_node(tmp_path / "n1") as node:
             await carry_out(node, plan)
 

@@ -1,0 +1,82 @@
+"""Computes the state that a stopped replica would reach by applying its log.
+
+Invariant: the store is unchanged afterwards. The writes stay in its memtable, and are undone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, cast
+
+from kvstore.state.command import decode_entry, decode_payload
+from kvstore.state.data import ShardData
+from kvstore.state.shard import ShardState
+from kvstore.storage.protocol import GroupLog, Held, Record, StateStore
+from raft import Entry, EntryKind
+
+READ_BYTES = 1 << 20  # of log entries at a time
+
+
+def entries_after(log: GroupLog, applied: int) -> Iterator[Entry]:
+    """Raises DamagedRecord."""
+    index = max(applied + 1, log.first_index())
+    while index <= log.last_index():
+        for entry in log.entries(low=index, high=log.last_index() + 1, bytes_max=READ_BYTES):
+            yield entry
+            index = entry.index + 1
+
+
+def reshapes(entry: Entry) -> bool:
+    """Whether the entry changes the shard's members or range. Raises DamagedRecord."""
+    if entry.kind == EntryKind.CONF_CHANGE:
+        return True
+    return bool(entry.data) and decode_payload(entry.data).reshape is not None
+
+
+@contextlib.contextmanager
+def replayed(store: StateStore, group: int, log: GroupLog) -> Iterator[ShardState]:
+    """The state before the first entry that `reshapes`. Raises DamagedRecord, and AssertionError like any apply."""
+    scratch = _Undoable(store)
+    try:
+        state = ShardState.load(group, store.shards()[group], store.sessions(group), cast(ShardData, scratch))
+        for entry in entries_after(log, state.applied_index):
+            if reshapes(entry):
+                break
+            if entry.data:
+                stamp, _, writes = decode_entry(entry.data)
+                state.apply_entry(entry.index, entry.term, stamp, writes)
+            else:
+                state.apply_empty(entry.index, entry.term)
+        yield state
+    finally:
+        for key, held in reversed(scratch.changes):
+            store.undo(key, held)
+
+
+class _Undoable:
+    """Records how to undo the writes of `ShardData`. Reads pass through."""
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+        self.changes: list[tuple[bytes, Held]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def _note(self, key: bytes, held: Held) -> Held:
+        self.changes.append((key, held))
+        return held
+
+    def put(self, key: bytes, record: Record) -> Held:
+        return self._note(key, self._store.put(key, record))
+
+    def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
+        return self._note(key, self._store.put_blind(key, value, revision))
+
+    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+        record, old, held = self._store.overwrite(key, value, revision)
+        return record, old, self._note(key, held)
+
+    def delete(self, key: bytes) -> Held:
+        return self._note(key, self._store.delete(key))
