@@ -66,7 +66,9 @@ async def test_locked_parts_are_committed_on_any_proof_and_aborted_without_one(t
         plan = make_plan([await look_at(tmp_path / "n1")], new_cluster="f" * 32)
         assert [(one.repaired, one.keys) for one in plan.findings] == [
             (False, keys_of(4)[:1]),
-            *sorted([(True, keys_of(1)), (True, keys_of(2)[1:]), (True, keys_of(3))]),
+            (True, keys_of(1)),
+            (True, keys_of(2)[1:]),
+            (True, keys_of(3)),
         ]
         assert (plan.findings[0].shards, plan.findings[0].ranges) == ((2, 3), (RANGES[1],))
         async with stopped_node(tmp_path / "n1") as node:
