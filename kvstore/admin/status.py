@@ -21,6 +21,7 @@ from kvstore.base.security import security_status
 from kvstore.base.shards import ReplicaRole, user_bounds
 from kvstore.host.driver import HostDriver
 from kvstore.placement.large_groups import LargeGroup
+from kvstore.recovery.findings import OpenReports
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
@@ -50,6 +51,7 @@ class NodeStatus:
         self._consistency = consistency
         self._cluster = cluster
         self._started_ms = started_ms
+        self._recovery_reports = OpenReports(environment.config.data)
         self._health = health
 
     def status(self) -> dict[str, Any]:
@@ -71,6 +73,7 @@ class NodeStatus:
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
             "inconsistent_shards": self._consistency.findings(),
+            "recovery_reports": self._recovery_reports.summaries(),
             "shards": [self._replica_status(replica) for replica in self._host.core.replicas.values()],
         }
 

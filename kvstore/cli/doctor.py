@@ -25,6 +25,7 @@ from kvstore.cli.records import typed
 from kvstore.cli.render import bytes_text, counted, duration_text, print_json
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.recovery.findings import listing
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
@@ -63,6 +64,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _nodes,
         _disks,
         _inconsistent,
+        _recovery,
         _replicas,
         _missing,
         _lagging,
@@ -209,6 +211,28 @@ def _inconsistent(evidence: Evidence) -> Iterator[Finding]:
             what=f"the replicas of shard {shard} were inconsistent at index {report['index']}",
             why=why,
             next=[f"kvctl check {shard}", "if it persists: KvstoreReplicasInconsistent in docs/operations.md"],
+        )
+
+
+def _recovery(evidence: Evidence) -> Iterator[Finding]:
+    """Every survivor of a recovery has the same report."""
+    copies: dict[str, dict[str, Mapping[str, Any]]] = {}
+    for name, status in sorted(evidence.statuses.items()):
+        for report in status.get("recovery_reports", ()):
+            copies.setdefault(report["file"], {})[name] = report
+    for file, reports in copies.items():
+        report = max(reports.values(), key=lambda one: one["unrepaired"])
+        what = f"a recovery left {counted(report['unrepaired'], 'finding')} to check ({', '.join(report['kinds'])})"
+        where = f" in shard {listing(report['shards'])}" if report["shards"] else ""
+        yield Finding(
+            check="recovery",
+            level=WARNING,
+            what=what + where if report["unrepaired"] else "the report of a recovery cannot be read",
+            why="shards lost different writes, so data or access rights may be inconsistent",
+            next=[
+                f"on {next(iter(reports))}: kvctl recover report DATA_DIRECTORY",
+                f"when all is checked, delete {file} from the data directory of {', '.join(reports)}",
+            ],
         )
 
 

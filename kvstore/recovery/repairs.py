@@ -35,7 +35,7 @@ def find_repairs(keepers: Mapping[int, str], surveys: Sequence[NodeSurvey]) -> t
         names |= {number: name for name, number in known.items()}
     kept = next((one.records for one in surveys if one.node == keepers[META_SHARD]), None)
     policies = [one.policy for one in surveys] + [one.records.policy for one in surveys if one.records]
-    records = kept and RecordRepairs(kept, policies, names)
+    records = None if kept is None else RecordRepairs(kept, policies, names)
     by_keyspace: dict[int, list[tuple[ShardDescriptor, str, Shard]]] = {}
     for group, replicas in sorted(copies.items()):
         if group != META_SHARD:
