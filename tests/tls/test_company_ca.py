@@ -4,14 +4,18 @@ import asyncio
 import ssl
 import subprocess
 
+import aiohttp
 import pytest
 
 from kvstore.base.errors import StartRefused
 from kvstore.cli.dev_security import DevSecurity
 from kvstore.cli.etcd_options import EtcdOptions
+from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
+from kvstore.testing import LocalCluster
 from kvstore.transport.tls import NodeTls, _handshake
 from tests.tls.conftest import until
+from tests.tls.test_tls_cluster import call
 
 HOST = "127.0.0.1"
 KEY_USAGE, CONSTRAINTS = "keyUsage=critical,keyCertSign,cRLSign", "basicConstraints=critical,CA:TRUE"
@@ -139,3 +143,24 @@ async def test_a_reload_takes_a_new_intermediate_and_warns(company, caplog):
     await asyncio.wait([watching])
     assert f"Reissue 'CN=ours' with {KEY_USAGE}" in caplog.text
     _handshake(tls.contexts.server, Credentials(ca_file=company.file("ours")).ssl_context(), HOST)
+
+
+@pytest.mark.slow
+async def test_a_cluster_runs_on_an_intermediate(company):
+    ca, keys = company.file("ours"), company.directory
+    files = {"tls_cert": company.file("node+ours"), "tls_key": keys / "node.key", "tls_ca": ca}
+    stranger = {"cert_file": company.file("stranger+theirs+root"), "key_file": keys / "stranger.key"}
+    async with LocalCluster(3, etcd_listen=(f"{HOST}:0",), **files) as cluster:
+        address = cluster.address("n1")
+        async with Client([address], ca_file=ca) as kv:
+            await kv.put("a", "1")
+
+        def read():
+            with SyncClient([address], ca_file=ca) as kv:
+                return kv.get("a")
+
+        assert await asyncio.to_thread(read) == b"1"
+        for port in address, cluster.etcd_address():
+            assert (await call(port, "/nothing", Credentials(ca_file=ca).ssl_context()))[0] == 404
+            with pytest.raises(aiohttp.ClientError):
+                await call(port, "/nothing", Credentials(ca_file=ca, **stranger).ssl_context())
