@@ -20,6 +20,16 @@ async def get(api: Served, path: str) -> object:
     return json.loads(body)
 
 
+async def test_routes_name_no_dead_leader(start: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    api: Served = await start()
+    routing = api.router.routing()
+    routing.nodes = routing.nodes[1:]
+    monkeypatch.setattr(api.router, "routing", lambda since=0: routing)
+    (shard,) = (await get(api, "/v1/routes"))["shards"]
+    assert (shard["leader"], shard["address"], shard["term"]) == (None, None, 0)
+    assert [replica["node"] for replica in shard["replicas"]] == ["n1"]
+
+
 async def test_routes_have_the_documented_form(start: Serve) -> None:
     api: Served = await start(cuts=(b"m\xff",))
     document = await get(api, "/v1/routes")

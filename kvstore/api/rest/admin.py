@@ -99,8 +99,13 @@ class AdminEndpoint:
             await self._service.wait_routes(known_version, 0.5)
         routing = self._service.acting_for(caller_of(request)).routing()
         names = {number: name for name, number in routing.keyspaces.items()}
+        alive = dict(routing.nodes)  # a route keeps its last leader until another is elected
         shards = [
-            {**route_json(route), "keyspace": names.get(route.keyspace, str(route.keyspace))}
+            {
+                **route_json(route),
+                **({} if route.leader in alive else {"term": 0, "leader": None, "address": None}),
+                "keyspace": names.get(route.keyspace, str(route.keyspace)),
+            }
             for route in routing.routes
         ]
         if "keyspace" in query:
