@@ -4,6 +4,7 @@ Stats and the summary are computed only on request (api/dashboard/events). The e
 the changed routes and the member list.
 
 Invariant: no decision depends on this data; whatever cannot be fetched is reported as absent.
+Invariant: a slow node is not absent. Its last answer stands in until it refuses, or is silent for SILENT_SECONDS_MAX.
 Invariant: a node's `reads` and `writes` counters never decrease while its `boot` is unchanged.
 Called by: admin/node_admin (peer requests), api (through service.protocol.Admin), node (run).
 """
@@ -12,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from kvstore import __version__
@@ -19,7 +22,8 @@ from kvstore.admin.access import NodeAccess
 from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.health import Health
 from kvstore.admin.peer_api import PeerClient
-from kvstore.base.errors import Code, KVError
+from kvstore.admin.poll import Poll
+from kvstore.base.errors import Code, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.security import security_warnings
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
@@ -32,7 +36,9 @@ from kvstore.router.router import ShardRouter
 LOOK_SECONDS = 1.0
 PULSES_MAX = 128  # nodes queried at once
 LISTED_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
-REPLY_SECONDS_MAX = 0.5  # how long to wait for a peer
+REPLY_SECONDS_MAX = 0.5  # how long an update waits for a peer
+SILENT_SECONDS_MAX = 5.0  # how long the request itself waits
+LEADER_SECONDS_MAX = 0.2  # spent following a change of the meta leader
 
 
 class Tally:
@@ -85,6 +91,8 @@ class Observation:
         self._placement_service = placement_service
         self._started_ms = started_ms
         self.health = Health(environment.metrics, environment.clock)
+        self._census = Poll()
+        self._pulses: dict[str, Poll] = {}  # by node id
         self._tally = Tally()
         self._event_log = EventLog()
         self._version = 0  # routes version of the last sample
@@ -95,10 +103,14 @@ class Observation:
 
     async def run(self) -> None:
         """Update the event log and the health counts until cancelled."""
-        while True:
-            self.look()
-            self.health.sample()
-            await asyncio.sleep(LOOK_SECONDS)
+        try:
+            while True:
+                self.look()
+                self.health.sample()
+                await asyncio.sleep(LOOK_SECONDS)
+        finally:
+            for poll in (self._census, *self._pulses.values()):
+                poll.cancel()
 
     def look(self) -> None:
         routing = self._router.routing(self._version)
@@ -122,28 +134,48 @@ class Observation:
         return self._event_log.since(after)
 
     async def census(self) -> dict[str, Any]:
-        return await self._node.at_leader(META_SHARD, "census", {}, seconds=REPLY_SECONDS_MAX)
+        await self._census.refresh(self._fetch_census, seconds=REPLY_SECONDS_MAX)
+        if self._census.answer is None:
+            raise Unavailable("timed out" if self._census.error is None else self._census.error.message)
+        return self._census.answer
+
+    async def _fetch_census(self) -> dict[str, Any]:
+        """Waits long for a slow leader, but not for the election of a missing one."""
+        if not self._host.leads(META_SHARD) and (address := self._node.leader_address(META_SHARD)):
+            with suppress(NotLeader):
+                return await self._peers.admin(address, "census", {}, seconds=SILENT_SECONDS_MAX)
+        return await self._node.at_leader(META_SHARD, "census", {}, seconds=LEADER_SECONDS_MAX)
 
     async def pulses(self) -> dict[str, dict[str, Any] | None]:
         own = self._environment.node
         others = [
             view.member for view in self._gossip.members() if not view.member.is_gone and view.member.node != own
         ][:PULSES_MAX]
-        answers = await asyncio.gather(*(self._fetch_stats(member.address) for member in others))
+        before = self._pulses
+        self._pulses = {member.node: before.pop(member.node, None) or Poll() for member in others}
+        for poll in before.values():
+            poll.cancel()
+        answers = await asyncio.gather(*(self._pulse_of(self._pulses[one.node], one.address) for one in others))
         return {own: await self._pulse_here()} | {
             member.node: answer for member, answer in zip(others, answers, strict=True)
         }
 
-    async def _fetch_stats(self, address: str) -> dict[str, Any] | None:
+    async def _pulse_of(self, poll: Poll, address: str) -> dict[str, Any] | None:
+        prompt = await poll.refresh(partial(self._fetch_stats, address), seconds=REPLY_SECONDS_MAX)
+        if poll.error is not None:
+            # Any other error shows that the node is alive: older versions do not know this operation.
+            return None if poll.error.code == Code.UNAVAILABLE else {}
+        return poll.answer if prompt else {**(poll.answer or {}), "slow": True}
+
+    async def _fetch_stats(self, address: str) -> dict[str, Any]:
         clock = self._environment.clock
         began_ms = clock.wall_ms()
-        try:
-            pulse = await self._peers.admin(address, "pulse", {}, seconds=REPLY_SECONDS_MAX)
-        except KVError as error:
-            # Any other error shows that the node is alive: older versions do not know this operation.
-            return None if error.code == Code.UNAVAILABLE else {}
+        pulse = await self._peers.admin(address, "pulse", {}, seconds=SILENT_SECONDS_MAX)
+        ended_ms = clock.wall_ms()
+        if ended_ms - began_ms > REPLY_SECONDS_MAX * 1_000:  # the delay would pass for a clock offset
+            return pulse | {"clock_ms": None, "slow": True}
         # Assume that the peer read its clock halfway through the round trip.
-        return pulse | {"clock_ms": pulse["wall_ms"] - (began_ms + clock.wall_ms()) // 2}
+        return pulse | {"clock_ms": pulse["wall_ms"] - (began_ms + ended_ms) // 2}
 
     # -- peer API handlers -------------------------------------------------------------------------------------------
 

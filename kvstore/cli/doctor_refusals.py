@@ -58,7 +58,10 @@ def credentials(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING if left < max(3_600, life / 4) else REMARK,
                 what=f"credential {name} {_expiry(left)}",
                 why="requests with an expired credential are refused, and its leases are no longer renewed",
-                next=["renew it: docs/security.md", f"if it is no longer used: kvctl tokens revoke {name}"],
+                next=[
+                    f"kvctl tokens update {name} --expires 30d",
+                    f"if it is no longer used: kvctl tokens revoke {name}",
+                ],
             )
         if row.get("grace_until_ms"):
             yield Finding(

@@ -195,6 +195,8 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
         return seen("disk slow", "warning")
     if row["failed"] or row["damaged"]:
         return seen("replica failed" if row["failed"] else "healing", "warning")
+    if row.get("slow"):  # not reported before version 0.4
+        return seen("slow", "warning")
     return seen("draining", "warning") if row["draining"] else seen("alive", "good")
 
 

@@ -224,7 +224,9 @@ class Observation(Protocol):
         used_bytes}}, shards: {id, data_bytes, reads, writes: lists}, operators. Raises KVError."""
 
     async def pulses(self) -> dict[str, dict[str, Any] | None]:
-        """Statistics by node id: None if the node is unreachable, {} if it is too old to report any."""
+        """Statistics by node id: None if the node is unreachable, {} if it is too old to report any.
+
+        A node that is late has `slow`, and otherwise its previous statistics or none."""
 
     def events(self, after: int) -> Sequence[Any]:
         """The event log after that number, oldest first."""

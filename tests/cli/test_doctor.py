@@ -292,7 +292,7 @@ def test_histograms_of_a_scrape() -> None:
 # -- a real cluster ----------------------------------------------------------------------------------------------------
 
 
-OF_THE_PAST = ("stall", "fsync", "slow_requests", "leader_changes")  # depend on the machine and on earlier tests
+OF_THE_PAST = ("stall", "fsync", "slow_requests", "node_slow", "leader_changes")  # vary with load and earlier tests
 
 
 def wrong_but_disks(ctl: Kvctl) -> list[str]:

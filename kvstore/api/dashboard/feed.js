@@ -129,6 +129,7 @@ function stateOf(node) {
   if (node.disk_full) return { text: "disk full", level: "bad", up: true };
   if (node.disk_slow) return { text: "disk slow", level: "warning", up: true };
   if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "recovering", level: "warning", up: true };
+  if (node.slow) return { text: "slow", level: "warning", up: true };
   if (node.draining) return { text: "draining", level: "warning", up: true };
   return { text: "alive", level: "good", up: true };
 }

@@ -97,17 +97,23 @@ class RateMeter:
     """Computes rates from each node's consecutive samples."""
 
     def __init__(self) -> None:
-        self._last: dict[str, Mapping[str, Any]] = {}
+        self._last: dict[str, tuple[Mapping[str, Any], Rates]] = {}
 
     def forget(self) -> None:
         """Discard old samples after a period without subscribers."""
         self._last.clear()
 
     def take(self, node: str, pulse: Mapping[str, Any] | None) -> Rates:
-        last = self._last.pop(node, None)
-        if not pulse:
+        last, rates = self._last.pop(node, (None, Rates()))
+        if not pulse or "boot" not in pulse:
             return Rates()
-        self._last[node] = pulse
+        if not (last and pulse.get("slow") and pulse["at_ms"] == last["at_ms"]):  # otherwise, the same sample again
+            rates = self._between(last, pulse)
+        self._last[node] = pulse, rates
+        return rates
+
+    @staticmethod
+    def _between(last: Mapping[str, Any] | None, pulse: Mapping[str, Any]) -> Rates:
         if last is None or last["boot"] != pulse["boot"]:
             return Rates()
         seconds = (pulse["at_ms"] - last["at_ms"]) / 1_000
@@ -167,6 +173,7 @@ def node_rows(
                 "labels": member["labels"],
                 "version": member["version"],
                 "answers": pulse is not None if node in pulses else None,
+                "slow": bool((pulse or {}).get("slow")),
                 "draining": place.get("draining", False),
                 "disk_full": place.get("disk_full", False) or bool((pulse or {}).get("disk_full")),
                 "disk_slow": bool((pulse or {}).get("disk_slow")),
@@ -174,7 +181,7 @@ def node_rows(
                 "capacity_bytes": place.get("capacity_bytes", 0),
                 "used_bytes": place.get("used_bytes", 0),
                 "uptime_ms": (pulse or {}).get("uptime_ms"),
-                "clock_ms": pulse["clock_ms"] if pulse else None,  # offset from this node's clock; positive = ahead
+                "clock_ms": (pulse or {}).get("clock_ms"),  # offset from this node's clock; positive = ahead
                 "reads": _rounded(rate.reads),
                 "writes": _rounded(rate.writes),
                 "commit_p50_ms": quantile_ms(rate.commits, bounds, 0.5),
@@ -193,7 +200,7 @@ def totals(
 ) -> Json:  # one point of the charts
     known = [rate for rate in rates.values() if rate.reads is not None]
     commits = add_up([rate.commits for rate in known])
-    bounds: Sequence[float] = next((pulse["bounds"] for pulse in pulses.values() if pulse), ())
+    bounds: Sequence[float] = next((pulse["bounds"] for pulse in pulses.values() if pulse and "bounds" in pulse), ())
     return {
         "at_ms": at_ms,
         "reads": _rounded(sum(rate.reads or 0.0 for rate in known)) if known else None,
