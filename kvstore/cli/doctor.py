@@ -62,6 +62,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _leaders,
         _cut_off,
         _nodes,
+        _late,
         _disks,
         _inconsistent,
         _recovery,
@@ -170,6 +171,18 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
                 f"if it never comes back: kvctl node remove {node.name}",
             ],
         )
+
+
+def _late(evidence: Evidence) -> Iterator[Finding]:
+    for node in evidence.observed.nodes.values():
+        if node.is_up and node.row.get("slow") and node.row["state"] == "alive":  # not reported before version 0.4
+            yield Finding(
+                check="node_slow",
+                level=WARNING,
+                what=f"node {node.name} ({node.row['address']}) is slow to answer",
+                why="its statistics took more than 0.5 s; it is overloaded, distant, or has just stopped",
+                next=["kvctl top  # check its load and round-trip time", f"on {node.name}: top -H; vmstat 1"],
+            )
 
 
 def _disks(evidence: Evidence) -> Iterator[Finding]:
@@ -413,11 +426,12 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
 def _driver(evidence: Evidence) -> Iterator[Finding]:
     beat = evidence.observed.beat
     if not beat["driver"]:
+        late = beat["driver_error"] == "timed out"
         yield Finding(
             check="no_placement_driver",
             level=WARNING,
-            what="there is no placement driver",
-            why=f"repairs, rebalancing and splits are paused ({beat['driver_error']})",
+            what="the placement driver is slow to answer" if late else "there is no placement driver",
+            why=f"repairs, rebalancing and splits {'may be' if late else 'are'} paused ({beat['driver_error']})",
             next=["kvctl members  # the meta group needs a majority of its nodes", "kvctl doctor"],
         )
     failed = [one for one in beat["operators"] if one["state"] not in ("running", "done", "cancelled")]
