@@ -16,7 +16,7 @@ from kvstore.state.data import ShardData
 from kvstore.state.lease_records import parse_entry
 from kvstore.storage.planes import LEASES
 
-KEPT_KEYS_MIN = 16  # a shorter list is read every time
+KEPT_KEYS_MIN = 16  # a list of up to this many is read every time
 KEPT_SCOPES_MAX = 16  # per lease
 
 
@@ -25,16 +25,19 @@ class OutsideKeys:
         self._store = store
         self._kept: dict[bytes, dict[tuple[bytes, ...], int]] = {}  # by full home key, then prefixes
 
-    def count(self, home: bytes, listed: int, prefixes: tuple[bytes, ...]) -> int:
-        """`listed` is the length of the list."""
-        if listed < KEPT_KEYS_MIN:
-            return self._read(home, prefixes) if listed else 0
+    def exist(self, home: bytes, listed: int, prefixes: tuple[bytes, ...]) -> bool:
+        """`listed` is the length of the list. Its first entries suffice to refuse a stranger."""
+        if prefixes not in self._kept.get(home, {}):
+            if listed and self._read(home, prefixes, KEPT_KEYS_MIN):
+                return True
+            if listed <= KEPT_KEYS_MIN:
+                return False
         counts = self._kept.setdefault(home, {})
-        count = counts.pop(prefixes) if prefixes in counts else self._read(home, prefixes)
+        count = counts.pop(prefixes) if prefixes in counts else self._read(home, prefixes, listed)
         counts[prefixes] = count
         if len(counts) > KEPT_SCOPES_MAX:
             del counts[next(iter(counts))]  # the least recently used
-        return count
+        return count > 0
 
     def note(self, home: bytes, key: bytes, change: int) -> None:
         """Call with 1 when a user key joins the list, and with -1 when it leaves."""
@@ -46,11 +49,13 @@ class OutsideKeys:
     def forget(self, home: bytes) -> None:
         self._kept.pop(home, None)
 
-    def _read(self, home: bytes, prefixes: tuple[bytes, ...]) -> int:
+    def _read(self, home: bytes, prefixes: tuple[bytes, ...], entries: int) -> int:
+        """The count among the list's first entries."""
         start, end, count = LEASES + home + b"\0", LEASES + group_end(home), 0
-        while True:
-            pairs, _ = self._store.scan(start, end, limit=LEASE_PAGE_MAX, bytes_max=sys.maxsize)
+        while entries > 0:
+            pairs, _ = self._store.scan(start, end, limit=min(entries, LEASE_PAGE_MAX), bytes_max=sys.maxsize)
             count += sum([not parse_entry(record)[1].startswith(prefixes) for _, record in pairs])
             if len(pairs) < LEASE_PAGE_MAX:
-                return count
-            start = pairs[-1][0] + b"\0"
+                break
+            start, entries = pairs[-1][0] + b"\0", entries - len(pairs)
+        return count

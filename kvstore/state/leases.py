@@ -196,7 +196,7 @@ class Leases:
         name = owner if isinstance(owner, str) else owner.name
         if name and lease.owner not in ("", name):
             return NOT_OWNER
-        if keys and not isinstance(owner, str) and self._outside.count(home, lease.listed, owner.prefixes):
+        if keys and not isinstance(owner, str) and self._outside.exist(home, lease.listed, owner.prefixes):
             return OUTSIDE_GRANTS
         return None
 

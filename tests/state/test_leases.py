@@ -36,7 +36,9 @@ from kvstore.operations.leases import (
     home_key,
 )
 from kvstore.operations.two_phase import Attempt, Prepare, Resolve
+from kvstore.state import lease_scopes
 from kvstore.state.command import Maintain, Split
+from kvstore.state.lease_records import parse_entry
 from kvstore.state.leases import GRACES_MAX, LEASE_NOT_FOUND, NOT_OWNER, OUTSIDE_GRANTS, TOO_MANY_KEYS
 from kvstore.state.maintenance import Expire, ExpireLeases
 from tests.state.machine import PREFIX, STAMP, Machine, descriptor, write
@@ -252,3 +254,14 @@ def test_a_scoped_listing_ends_its_page_early_and_misses_no_lease(monkeypatch):
         pages.append([one.lease for one in page.leases])
         cursor = page.cursor
     assert pages == [[2], [4], [6]]
+
+
+def test_refusing_a_stranger_does_not_read_a_long_key_list(monkeypatch):
+    machine, parsed = Machine(), []
+    machine.plain(GrantLease(0, ID, 5_000), attach(*[b"b/%d" % number for number in range(100)]))
+    monkeypatch.setattr(lease_scopes, "parse_entry", lambda record: parsed.append(record) or parse_entry(record))
+    assert machine.plain(RenewLease(0, ID, ScopedOwner("ann", (b"a/",)))) == [OUTSIDE_GRANTS]
+    assert len(parsed) == lease_scopes.KEPT_KEYS_MIN
+    for _ in range(3):  # the holder's first renewal reads it, and later ones do not
+        assert machine.plain(RenewLease(0, ID, ScopedOwner("bob", (b"b/",)))) == [5_000]
+    assert len(parsed) == 2 * lease_scopes.KEPT_KEYS_MIN + 100
