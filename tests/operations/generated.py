@@ -8,6 +8,7 @@ from msgspec import inspect
 from kvstore.base.errors import KVError
 from kvstore.base.limits import Limits
 from kvstore.operations import Mutation, ReadOperation, decode_mutations, decode_reads, encode
+from kvstore.operations.leases import ScopedOwner
 
 KEYS = (b"", b"a", b"a/", b"a/1", b"a/1\0", b"a/2", b"a0", b"b/1", b"\xff", b"a/" + b"x" * 478, b"a/" + b"x" * 479)
 NUMBERS = (0, 0, 1, 1, 1, 2, 1_000)
@@ -17,6 +18,8 @@ def _value(kind, rng, depth):
     match kind:
         case inspect.StructType():
             return kind.cls(*[_value(field.type, rng, depth + 1) for field in kind.fields])
+        case inspect.UnionType(types=(inspect.StrType(), inspect.StructType(cls=cls))) if cls is ScopedOwner:
+            return ""  # the service sets a ScopedOwner, and only once no member runs 0.3
         case inspect.UnionType():
             return _value(rng.choice(kind.types), rng, depth)
         case inspect.ListType():
