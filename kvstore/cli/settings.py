@@ -188,7 +188,7 @@ SETTINGS = (
     Setting("auth-mode", "auth_mode", _auth_mode, "accept|require",
             "With accept, callers without credentials keep full access; use it only during a rollout. [require]"),
     Setting("audit-log", "audit_log", _path, "FILE",
-            "Append administrative actions and denials to this file as JSON lines. [the node's log]"),
+            "Append administrative actions, range deletes and denials to this file as JSON lines. [the node's log]"),
     Setting("tls-cert", "tls_cert", _path, "FILE", "This node's certificate (PEM); turns TLS on. Reloaded on change."),
     Setting("tls-key", "tls_key", _path, "FILE", "Private key of --tls-cert."),
     Setting("tls-ca", "tls_ca", _path, "FILE", "CA bundle that verifies node and client certificates."),
