@@ -39,7 +39,8 @@ Further rules for the driver:
 - With `shared_rounds`, read rounds collect support epochs (raft/support), which let `shared_read_index` skip later
   rounds. Keep one Support per peer node, call `offer_support` before stepping such a heartbeat, and call
   `withdraw_support` when a replica stops.
-- Call `report_unreachable` when a send fails, and `leader_gone` when the leader's process has died.
+- Call `report_unreachable` when a send fails, and `leader_gone` when the leader's process has died. Call
+  `report_delayed`, for a bounded time, while a slow link holds up a peer's messages.
 - Build a replica that lost log records with `campaign_barred` at every start until it recovers. It responds with
   `lost`, so the leader resends acknowledged entries. Request a read index after startup, and call `unbar` once `commit`
   and `durable_index` reach it in the same term. Never step messages from an earlier process of that replica

@@ -318,6 +318,20 @@ class RawNode:
         """
         return hibernation.on_leader_silent(self._core, leader_id)
 
+    def report_delayed(self, peer_id: int) -> None:
+        """Report that the peer's node is alive, but that messages to or from it wait behind a large one.
+
+        This only postpones a campaign, or a leader's stepping down. It confirms no read and extends no lease.
+        """
+        core = self._core
+        if core.asleep:
+            return
+        if core.leading is not None:
+            if (progress := core.tracker.progress.get(peer_id)) is not None:
+                progress.recent_active = True
+        elif core.leader_id == peer_id and core.gone_leader_id == NO_REPLICA:
+            core.election_elapsed = 0
+
     def calls_to_wake(self) -> list[Message]:
         """Messages to send periodically for a permanently stopped replica whose node keeps running.
 

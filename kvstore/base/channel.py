@@ -49,6 +49,7 @@ class Channel(ABC):
         self.on_writable: Callable[[], None] | None = None
         self.heard = True  # set by any input but a trickle; the owner's heartbeat clears it
         self.progress_at = -math.inf  # loop time of the last pong, or of the last part of an incomplete message
+        self.receipts = 0  # pongs that were received, or sent for an incomplete message
         self.paused = False
         self._loop = asyncio.get_running_loop()
         self._partial_bytes = 0  # of the incomplete message; subclasses clear it when that is complete
@@ -105,6 +106,7 @@ class Channel(ABC):
         self.heard, self.progress_at = True, now
         if now - self._receipt_at >= RECEIPT_SECONDS and self.writable:
             self._receipt_at = now
+            self.receipts += 1
             self._pong()
 
     def _became_writable(self) -> None:
@@ -185,7 +187,9 @@ class WebSocketChannel(Channel):
             if message.type is WSMsgType.BINARY:
                 data: bytes = message.data
                 return data
-            if message.type not in (WSMsgType.PING, WSMsgType.PONG):
+            if message.type is WSMsgType.PONG:
+                self.receipts += 1
+            elif message.type is not WSMsgType.PING:
                 raise _ending(message)
 
     async def run(self, on_message: Callable[[bytes], None]) -> NoReturn:

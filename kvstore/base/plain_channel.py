@@ -149,6 +149,7 @@ class PlainChannel(Channel, asyncio.Protocol):
             self._write(framed(PONG, payload))
         elif kind == PONG:
             self.progress_at = self._loop.time()
+            self.receipts += 1
         elif kind == CLOSE:
             code = int.from_bytes(payload[:2])
             self._end(f"the connection was closed (code {code})", code, payload[2:].decode(errors="replace"))

@@ -168,6 +168,12 @@ class HostCore:
             self._tick_one(replica, now_ms)
         return silent
 
+    def excuse_delayed(self, delays: Callable[[str], int]) -> None:
+        """Keep leaders in place while their heartbeats wait behind a large message. Call before `tick`."""
+        for node in self.liveness.delayed(delays):
+            for replica, other in self.hibernation.members_on(node, self.hibernation.awake):
+                replica.raw.report_delayed(other)
+
     def _tick_one(self, replica: Replica, now_ms: int) -> None:
         raw = replica.raw
         waits = raw.campaigns_next and not self._may_campaign(replica)

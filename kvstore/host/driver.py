@@ -413,6 +413,8 @@ class HostDriver:
         now_ms = self.environment.clock.boot_ms()
         heard = self._transport.heard if self._transport is not None else _nothing_heard
         with self._guard:
+            if self._transport is not None:
+                self.core.excuse_delayed(self._transport.delays)
             silent = self.core.tick(now_ms, heard)
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)

@@ -6,6 +6,8 @@ without traffic, and *gone* once the transport has detected that its process exi
 Invariant: time is counted in local ticks, so a pause of this process counts as one tick and does not make every peer
            look dead.
 Invariant: a gone node becomes alive only through `on_up`. A silent node also does so by sending traffic.
+Invariant: a slow link excuses missing heartbeats for at most DELAYED_TIMEOUTS_MAX in a row, so that one which stays
+           busy cannot keep a group from replacing a leader that has stopped.
 """
 
 from __future__ import annotations
@@ -13,6 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+
+DELAYED_TIMEOUTS_MAX = 30  # election timeouts
+CALM_TIMEOUTS = 3  # without a delay end a series of them; longer than any randomized election timeout
 
 
 class PeerEvent(Enum):
@@ -31,6 +36,9 @@ class _Peer:
     gone: bool = False
     heard: int = 0  # as of the last tick
     silent_ticks: int = 0
+    delays: int = 0  # as of the last tick
+    delayed_ticks: int = 0  # since the current series of delays began; 0 = there is none
+    calm_ticks: int = 0  # since the last delay
 
 
 class Liveness:
@@ -83,3 +91,19 @@ class Liveness:
                     peer.alive = False
                     noticed.append((node, PeerEvent.SILENT))
         return noticed
+
+    def delayed(self, delays: Callable[[str], int]) -> list[str]:
+        """The nodes whose messages are held up by a slow one. Call once per tick, with `PeerTransport.delays`."""
+        nodes = []
+        for node, peer in self._peers.items():
+            before, peer.delays = peer.delays, delays(node)
+            if peer.delays > before:
+                peer.calm_ticks = 0
+                peer.delayed_ticks += 1
+                if peer.alive and peer.delayed_ticks <= DELAYED_TIMEOUTS_MAX * self._silent_ticks_max:
+                    nodes.append(node)
+            elif peer.delayed_ticks:
+                peer.calm_ticks += 1
+                calm = peer.calm_ticks >= CALM_TIMEOUTS * self._silent_ticks_max
+                peer.delayed_ticks = 0 if calm else peer.delayed_ticks + 1
+        return nodes

@@ -95,6 +95,11 @@ class PeerConnection:
         """False as soon as the connection starts closing."""
         return self._open
 
+    @property
+    def delays(self) -> int:
+        """See PeerTransport.delays. Peers send no pings, so every pong reports an incomplete message."""
+        return self._channel.receipts
+
     # -- towards the peer
 
     def send(self, messages: list[GroupMessage], *, at_once: bool = False) -> bool:

@@ -76,6 +76,7 @@ async def dial(
                     max_msg_size=WEBSOCKET_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=settings.farewell_seconds_max),
                     heartbeat=heartbeat,
+                    autoping=purpose is not Purpose.RAFT,  # its channel must see pongs
                 )
                 set_socket_options(websocket)
                 channel = dialed_channel(

@@ -252,6 +252,10 @@ class MemoryTransport:
         peer = self._peers.get(node)
         return peer is not None and peer.end is not None
 
+    def delays(self, node: str) -> int:
+        """Messages arrive whole."""
+        return 0
+
     def heard(self, node: str) -> int:
         """Keepalives are counted lazily rather than sent, so an idle simulation needs no timers."""
         peer = self._peers.get(node)

@@ -153,6 +153,10 @@ class WebSocketTransport:
         peer = self._peers.get(node)
         return 0 if peer is None else peer.stats.heard
 
+    def delays(self, node: str) -> int:
+        peer = self._peers.get(node)
+        return 0 if peer is None or peer.connection is None else peer.connection.delays
+
     def stats(self) -> dict[str, LinkStats]:
         """Per node id; live objects, for reading only."""
         return {node: peer.stats for node, peer in self._peers.items()}
@@ -325,6 +329,7 @@ class WebSocketTransport:
             max_msg_size=WEBSOCKET_BYTES_MAX,
             timeout=settings.farewell_seconds_max,
             heartbeat=settings.snapshot_heartbeat_seconds if purpose is Purpose.SNAPSHOT else None,
+            autoping=purpose is not Purpose.RAFT,  # its channel must see pongs
         )
         if purpose is Purpose.RAFT:
             channel = await accept_channel(websocket, request, message_bytes_max=WEBSOCKET_BYTES_MAX)

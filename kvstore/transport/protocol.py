@@ -86,6 +86,9 @@ class PeerTransport(Protocol):
         While connected, it grows at least once every two `beat_seconds`.
         """
 
+    def delays(self, node: str) -> int:
+        """A counter that grows while a slow message to or from the node holds up the others. It may restart at 0."""
+
     async def send_snapshot(
         self, node: str, header: bytes, read_chunk: Callable[[int], Awaitable[bytes | None]]
     ) -> None:

@@ -35,7 +35,7 @@ async def sending_large_append(rate):
 
     running = asyncio.gather(*(end.run(handler) for end in ends))
     ends[0].send([append(1, bytes(800_000))])
-    yield SimpleNamespace(run_for=run_for, wire=wires[0], handler=handler, stats=stats)
+    yield SimpleNamespace(run_for=run_for, wire=wires[0], handler=handler, stats=stats, ends=ends)
     wires[0].close()
     await running
 
@@ -48,6 +48,16 @@ async def test_a_large_append_crosses_a_slow_link_and_its_sender_is_heard_meanwh
             await link.run_for(1)
             assert link.stats.heard > heard
         assert link.handler.indexes("n") == [1]
+
+
+@simulated
+async def test_both_ends_report_a_delay_only_while_a_slow_message_crosses():
+    async with sending_large_append(250_000) as link:
+        for crossing in (True, True, True, None, False, False):
+            before = [end.delays for end in link.ends]
+            await link.run_for(1)
+            if crossing is not None:
+                assert [end.delays > count for end, count in zip(link.ends, before, strict=True)] == [crossing] * 2
 
 
 @simulated
