@@ -234,14 +234,11 @@ class _ForwardSocket:
         except ConnectionLost as error:
             raise ConnectionResetError(str(error)) from None
 
-    def __aiter__(self) -> _ForwardSocket:
-        return self
-
-    async def __anext__(self) -> aiohttp.WSMessage:
+    async def receive(self) -> aiohttp.WSMessage:
         try:
             data = await self._connection.receive()
         except ConnectionLost:
-            raise StopAsyncIteration from None
+            return aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None)
         return aiohttp.WSMessage(aiohttp.WSMsgType.BINARY, data, None)
 
     async def close(self) -> None:

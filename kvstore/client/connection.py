@@ -11,7 +11,6 @@ import ipaddress
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
-from contextvars import ContextVar
 from typing import NoReturn, Protocol
 
 import aiohttp
@@ -19,6 +18,7 @@ import aiohttp
 from kvstore.base.channel import Channel, ChannelClosed, as_channel
 from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
 from kvstore.base.framing import OFFER
+from kvstore.base.handshake import record_response, recorded_responses
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
 from kvstore.base.plain_channel import dialed_channel
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
@@ -31,8 +31,6 @@ TLS_REQUIRED = "requires TLS"  # in a node's 400 response to a plaintext request
 DENIALS = (Unauthenticated, Forbidden, TLSError)
 """Connection failures that waiting does not resolve."""
 _MESSAGE_BYTES_MAX = STREAM_REPLY_BYTES_MAX + MIB  # the bound is on results; their envelope comes on top
-_responses: ContextVar[list[aiohttp.ClientResponse]] = ContextVar("responses")
-"""Collects the responses to this task's handshake, which `ws_connect` does not expose."""
 
 
 class ConnectionLost(Exception):
@@ -136,9 +134,8 @@ class WebSocketConnector:
         credentials = self._credentials
         if self._session is None:
             tcp = ClosingConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver())
-            self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade])
-        responses: list[aiohttp.ClientResponse] = []
-        _responses.set(responses)
+            self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade, record_response])
+        responses = recorded_responses()
         try:
             socket = await self._session.ws_connect(
                 credentials.url(address) + STREAM_PATH,
@@ -197,8 +194,6 @@ async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHan
             if TLS_REQUIRED.encode() in await response.content.read(4 * KIB):
                 raise TLSError("the node requires TLS: use https:// and the cluster's CA file")
         raise ConnectionLost("the node refused the stream: HTTP 400")
-    if response.status == 101:
-        _responses.get().append(response)
     return response
 
 

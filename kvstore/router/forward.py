@@ -2,7 +2,8 @@
 
 Invariant: a frame that may have been sent is never resent here; only the caller knows whether that is safe.
 Invariant: ordinary frames leave room for urgent ones, and only finishing steps, which locks bound, can fill the
-           CLIENT_FRAMES_MAX at which a node stops reading a stream. Each wait ends at the frame's deadline.
+           CLIENT_FRAMES_MAX at which a node stops reading a stream. Each wait ends at the frame's deadline,
+           except within `while_moving`.
 """
 
 from __future__ import annotations
@@ -10,14 +11,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 import aiohttp
 import msgspec
 
+from kvstore.base.channel import ChannelClosed, WebSocketChannel
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
+from kvstore.base.handshake import record_response, recorded_responses
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
+from kvstore.base.progress import ProgressDeadline
 from kvstore.operations.codec import first_priority
 from kvstore.operations.traits import Priority
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
@@ -42,26 +48,51 @@ FRAMES_MAX = {
 _STOPPING = "this node is stopping"
 
 
+class _Patience(NamedTuple):
+    task: asyncio.Task[Any] | None  # other tasks inherit the context, but not the patience
+    latest: float
+    on_postponed: Callable[[float], None] | None
+
+
+_patience: ContextVar[_Patience | None] = ContextVar("patience", default=None)
+
+
+@contextmanager
+def while_moving(seconds_max: float, on_postponed: Callable[[float], None] | None = None) -> Iterator[None]:
+    """Frames that this task forwards in the block outlast their timeout while their link carries bytes.
+
+    For callers whose timeout is only that of one attempt: a large frame would otherwise be repeated forever on a slow
+    link. `on_postponed` receives each new deadline, in loop time.
+    """
+    latest = asyncio.get_running_loop().time() + seconds_max
+    token = _patience.set(_Patience(asyncio.current_task(), latest, on_postponed))
+    try:
+        yield
+    finally:
+        _patience.reset(token)
+
+
 class Link:
     """One stream connection to another node."""
 
-    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    def __init__(self, socket: aiohttp.ClientWebSocketResponse, transport: asyncio.Transport | None = None) -> None:
         self.socket = socket
+        self.channel = WebSocketChannel(socket, transport)
         self.waiting: dict[int, asyncio.Future[Results | Refused]] = {}
         self.next_id = 1
         self.reader = asyncio.get_running_loop().create_task(self._read())
 
     async def _read(self) -> None:
         try:
-            async for message in self.socket:
-                if message.type != aiohttp.WSMsgType.BINARY:
-                    break
-                for reply in stream.decode_replies(message.data):
+            while True:
+                for reply in stream.decode_replies(await self.channel.receive()):
                     if isinstance(reply, Results | Refused):
                         future = self.waiting.pop(reply.id, None)
                         if future is not None and not future.done():
                             future.set_result(reply)
-        except (Invalid, aiohttp.ClientError, OSError) as error:
+        except ChannelClosed as error:
+            logger.debug("forwarding stream ended: %s", error)
+        except Invalid as error:
             logger.warning("forwarding stream broke: %s", error)
         finally:
             for future in self.waiting.values():
@@ -69,6 +100,20 @@ class Link:
                     future.set_exception(Timeout("the connection to the leader broke; the outcome is unknown"))
             self.waiting.clear()
             await self.socket.close()
+
+    def limit(self, timeout: asyncio.Timeout, until: float) -> ProgressDeadline | None:
+        """Make `timeout` end the wait for a reply. The caller cancels the result."""
+        patience = _patience.get()
+        if patience is None or patience.task is not asyncio.current_task():
+            timeout.reschedule(until)
+            return None
+        return ProgressDeadline(
+            timeout,
+            lambda: self.channel.progress_at,
+            when=until,
+            latest=patience.latest,
+            on_postponed=patience.on_postponed,
+        )
 
     async def close(self) -> None:
         await self.socket.close()
@@ -108,8 +153,10 @@ class Forwarder:
         link.next_id += 1
         future: asyncio.Future[Results | Refused] = asyncio.get_running_loop().create_future()
         link.waiting[frame_id] = future
+        deadline = None
         try:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout(None) as timeout:
+                deadline = link.limit(timeout, until)
                 await link.socket.send_bytes(stream.encode([msgspec.structs.replace(frame, id=frame_id)]))
                 return await future
         except TimeoutError:
@@ -118,6 +165,8 @@ class Forwarder:
             raise Timeout(f"the connection to the leader broke: {error}; the outcome is unknown") from None
         finally:
             link.waiting.pop(frame_id, None)
+            if deadline is not None:
+                deadline.cancel()
 
     async def _link(self, address: str, until: float) -> Link:
         """A new link. Callers share one attempt, which outlives their patience, so that a slow link still opens."""
@@ -149,13 +198,15 @@ class Forwarder:
     async def _open(self, address: str) -> Link:
         if self._session is None:
             connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)  # one per node
-            self._session = aiohttp.ClientSession(connector=connector)
+            self._session = aiohttp.ClientSession(connector=connector, middlewares=[record_response])
+        responses = recorded_responses()
         socket = await self._session.ws_connect(
             self._dialer.url(address, "/v1/stream"),
             ssl=self._dialer.ssl,
             headers={PEER_HEADER: "1", SIGNATURE_HEADER: self.sign("/v1/stream")},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
+            autoping=False,  # the channel answers pings, and must see pongs
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
         )
         try:
@@ -166,7 +217,8 @@ class Forwarder:
         except BaseException:
             await socket.close()
             raise
-        return Link(socket)
+        connection = responses.pop().connection
+        return Link(socket, connection.transport if connection else None)
 
     async def close(self) -> None:
         self._closed = True

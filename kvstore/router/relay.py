@@ -16,7 +16,7 @@ from kvstore.base.errors import Code, KVError, Unavailable
 from kvstore.base.limits import MIB, Limits
 from kvstore.operations.codec import first_priority
 from kvstore.replica.requests import ReplyTo, refusal
-from kvstore.router.forward import FRAMES_MAX, Forwarder
+from kvstore.router.forward import FRAMES_MAX, Forwarder, while_moving
 from kvstore.router.shard_map import ShardMap
 from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
 
@@ -86,7 +86,8 @@ class Relay:
         async with asyncio.timeout(None) as wait:
             timer = loop.call_later(LEADER_CHECK_SECONDS, check_leader)
             try:
-                answer = await self._forwarder.ask(address, hop)
+                with while_moving(min(frame.timeout_ms, self._limits.deadline_ms_max) / 1_000):
+                    answer = await self._forwarder.ask(address, hop)
             finally:
                 timer.cancel()
         if isinstance(answer, Refused):

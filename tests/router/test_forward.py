@@ -50,10 +50,7 @@ class Silent:
 
     closed = False
 
-    def __aiter__(self) -> Silent:
-        return self
-
-    async def __anext__(self) -> Any:
+    async def receive(self) -> Any:
         await asyncio.Event().wait()
 
     async def send_bytes(self, data: bytes) -> None:

@@ -7,6 +7,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from kvstore.base.errors import KVError, Retry, Unavailable
+from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
+from kvstore.base.progress import transfer_seconds_max
+from kvstore.router.forward import while_moving
 
 RETRY_SECONDS = 0.05
 SILENCE_SECONDS = 4.0  # a watch ends when one of its shards has not answered for this long
@@ -37,14 +40,24 @@ class Tasks:
             await asyncio.wait(self._running)
 
 
-async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float = SILENCE_SECONDS) -> _T:
-    """Repeat the attempt after temporary errors. Raises a permanent error, or Unavailable after `seconds`."""
+async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float | None = None) -> _T:
+    """Repeat the attempt after temporary errors. Raises a permanent error, or Unavailable after `seconds`.
+
+    By default, the limit is SILENCE_SECONDS, but a reply that is still arriving from another node is waited for.
+    """
     reason = "it did not answer"
+    moving_seconds_max = transfer_seconds_max(STREAM_REPLY_BYTES_MAX) if seconds is None else 0.0
+
+    def postpone(until: float) -> None:
+        if not timeout.expired():
+            timeout.reschedule(max(timeout.when() or until, until + RETRY_SECONDS))
+
     try:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(SILENCE_SECONDS if seconds is None else seconds) as timeout:
             while True:
                 try:
-                    return await attempt()
+                    with while_moving(moving_seconds_max, postpone):
+                        return await attempt()
                 except KVError as error:
                     if error.info.retry == Retry.NEVER:
                         raise
