@@ -441,6 +441,7 @@ class Node:
         tenants = Tenants(
             self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms, self.metrics.keyspace_shed
         )
+        assert self._authenticator is not None
         delete_audit = DeleteAudit(self._authenticator.audit, self.clock, router.keyspaces.numbers)
         self.exits.callback(delete_audit.flush)
         gate = Gate(tenants, authorizer=self._make_authorizer(router), delete_audit=delete_audit)
