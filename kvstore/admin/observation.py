@@ -152,7 +152,7 @@ class Observation:
             view.member for view in self._gossip.members() if not view.member.is_gone and view.member.node != own
         ][:PULSES_MAX]
         before = self._pulses
-        self._pulses = {member.node: before.pop(member.node, None) or Poll() for member in others}
+        self._pulses = {one.node: before.pop(one.node) if one.node in before else Poll() for one in others}
         for poll in before.values():
             poll.cancel()
         answers = await asyncio.gather(*(self._pulse_of(self._pulses[one.node], one.address) for one in others))

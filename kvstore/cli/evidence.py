@@ -70,9 +70,9 @@ async def gather(target: Target) -> Evidence:
     """Raises CommandFailed if no node answers."""
     evidence = Evidence(await look(target.rest(), beats=2))
     async with target.rest(seconds=GATHER_SECONDS) as rest:
-        alive, *_ = await asyncio.gather(
+        alive, _ = await asyncio.gather(
             asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints)),
-            *(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials)),
+            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials))),
         )
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
