@@ -27,7 +27,7 @@ OF_HEALTH = (
     "certificate", "leader_changes", "replica_rebuilt", "slow_requests", "queues_full", "told_to_retry",
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials",
 )  # fmt: skip
-OF_STATUS = ("inconsistent", "apply_lag", "security", *OF_HEALTH)
+OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
 OF_SHARDS = ("lagging", "large_group")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
@@ -138,11 +138,8 @@ async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
         return
     evidence.statuses[name] = reached.status
     if "health" not in reached.status:
-        missing = tuple(
-            check
-            for check, needed in (("inconsistent", "inconsistent_shards"), ("security", "security"))
-            if needed not in reached.status
-        )
+        fields = {"inconsistent": "inconsistent_shards", "security": "security", "recovery": "recovery_reports"}
+        missing = [check for check, needed in fields.items() if needed not in reached.status]
         why = f"version {reached.status.get('version')} does not report this"
         skipped.append(Skipped((*missing, *OF_HEALTH), why, "upgrade to 0.4: docs/upgrades.md", name))
     shards = await reached.shards(rest)
