@@ -12,13 +12,12 @@ import asyncio
 import contextlib
 import io
 import os
-import stat
 import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -322,7 +321,6 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
-@click.option("--allow-empty", is_flag=True, help="Accept empty input from a pipe, which usually means a failure.")
 @etcd_options
 @kvctl_command
 async def import_command(target: Target, file: str | None, from_line: int, skip_bad: bool, **flags: Any) -> None:
@@ -336,7 +334,7 @@ async def import_command(target: Target, file: str | None, from_line: int, skip_
     etcd = EtcdOptions.take(flags)
     options = ImportOptions(**flags)
     if etcd is not None:
-        if file is not None or from_line != 1 or skip_bad or options != ImportOptions(allow_empty=False):
+        if file is not None or from_line != 1 or skip_bad or options != ImportOptions():
             raise click.UsageError("--from-etcd cannot be combined with FILE or the options for files")
         from kvstore.cli.etcd_import import import_etcd
 
@@ -348,8 +346,6 @@ async def import_command(target: Target, file: str | None, from_line: int, skip_
         raise click.UsageError("--delimiter and --no-header only apply to CSV")
     begun = time.monotonic()
     async with _opened(file) as source:
-        if file != "-" and stat.S_ISREG(os.fstat(source.fileno()).st_mode):
-            options = replace(options, allow_empty=True)
         reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)
         total = None if file == "-" else os.fstat(source.fileno()).st_size or None
         async with target.client() as client:
@@ -391,11 +387,12 @@ async def export_command(
     try:
         with writing(file, await _in_daemon_thread(lambda: open_in_place(file))) as write:
             code = "IO_ERROR"
-            async with (
-                target.client() as client,
-                contextlib.aclosing(_timed_items(client, prefix, start, end)) as items,
-            ):
-                keys = await _export(items, write)
+            with _marking_failure(file, write):
+                async with (
+                    target.client() as client,
+                    contextlib.aclosing(_timed_items(client, prefix, start, end)) as items,
+                ):
+                    keys = await _export(items, write)
     except OSError as error:
         if isinstance(error, BrokenPipeError) and is_stdout(file):
             raise
@@ -405,6 +402,18 @@ async def export_command(
         print_json({"exported": keys, "file": file, "seconds": round(seconds, 3)})
         return
     note(f"exported {counted(keys, 'key')} in {seconds:.1f} s")
+
+
+@contextlib.contextmanager
+def _marking_failure(file: str, write: Callable[[bytes], object]) -> Iterator[None]:
+    """A pipe hides the exit code, and its reader would take what it got, even nothing, for a whole export."""
+    try:
+        yield
+    except BaseException:
+        with contextlib.suppress(OSError):
+            if not (is_stdout(file) and sys.stdout.isatty()):
+                write(f"{EXPORT_FAILED}\n".encode())
+        raise
 
 
 async def _timed_items(
@@ -449,12 +458,7 @@ async def _export(items: AsyncIterator[tuple[Item, int]], write: Callable[[bytes
                 last = item.key
                 if keys % CHUNK_LINES == 0:
                     progress.advance(keys=CHUNK_LINES, position=0)
-        except (KVError, asyncio.CancelledError) as error:
-            if keys:  # a pipe hides our exit code, and its reader would take whole lines for a whole export
-                with contextlib.suppress(OSError):
-                    write(f"{EXPORT_FAILED}\n".encode())
-            if not isinstance(error, KVError):
-                raise
+        except KVError as error:
             failed = failure.from_error(error, reading=True)
             failed.message += f" (after {keys:,} keys, the last is {readable(last)})"
             raise failed from None

@@ -26,7 +26,7 @@ _DOCUMENT = re.compile(r'\[\s*(\{|\]|\Z)|\{\s*("count":\s*\d+,\s*)?"(header|kvs|
 _CONSUL_FIELDS = {"key", "flags", "value"}
 _TTL_NAME = re.compile(r"\s*ttl.{0,20}", re.IGNORECASE)
 _CSV_ADVICE = "CSV needs a header row with the columns key and value, or --no-header"
-_EMPTY_PIPE = "the input is empty: the command that writes it failed or found no keys (--allow-empty accepts this)"
+
 
 Pair = tuple[bytes, bytes]
 
@@ -37,7 +37,6 @@ class ImportOptions:
     encoding: str | None = None
     delimiter: str | None = None
     no_header: bool = False
-    allow_empty: bool = True
 
 
 class Record(NamedTuple):
@@ -61,8 +60,6 @@ class RecordParser:
         options = self._options
         head = self._head()
         content = "\n".join(filter(None, map(_content, head)))
-        if not head and not options.allow_empty:
-            raise UnreadableInput(1, _EMPTY_PIPE)
         if not head:
             self._warn(1, "the input is empty")
         is_csv = options.format == "csv" or options.no_header or options.delimiter is not None

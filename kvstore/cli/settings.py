@@ -12,7 +12,7 @@ from __future__ import annotations
 import difflib
 import tomllib
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -223,10 +223,11 @@ SETTINGS = (
     Setting("log-level", "log_level", _choice(*LOG_LEVELS), "LEVEL", "debug, info, warning or error. [info]"),
 )  # fmt: skip
 _BY_NAME: Mapping[str, Setting] = {setting.name: setting for setting in SETTINGS}
+_LABEL_NAMES = ("name", "data")  # settings, but also plausible labels if the setting is given elsewhere
 
 
-def read_file(path: Path) -> dict[str, Any]:
-    """The settings of a TOML file, by setting name. Raises StartRefused."""
+def read_file(path: Path, given: Set[str] = frozenset()) -> dict[str, Any]:
+    """The settings of a TOML file, by setting name. `given` names those from other sources. Raises StartRefused."""
     text = ""
     try:
         text = decode_text(read_bounded(path, MIB))
@@ -242,7 +243,8 @@ def read_file(path: Path) -> dict[str, Any]:
     for key, value in table.items():
         name = key.replace("_", "-")
         for inner in _nested_keys(value):
-            if _is_setting(inner):
+            is_label = name == "labels" and inner in _LABEL_NAMES and (inner in table or inner in given)
+            if _is_setting(inner) and not is_label:
                 raise StartRefused(f"--config {path}: {_misplaced(inner, key)}")
         if name in values:
             raise StartRefused(f"--config {path}: {name} is set twice, with dashes and with underscores; remove one")
@@ -275,7 +277,7 @@ def _is_setting(key: str) -> bool:
 
 def _misplaced(key: str, table: str) -> str:
     problem = f"{key!r} is a setting, but it is inside the table [{table}]; move it above [{table}] and any other table"
-    if key.isalpha() and table.replace("_", "-") in ("labels", "initial-cluster"):  # a label may be called "data"
+    if key.isalpha() and table.replace("_", "-") in ("labels", "initial-cluster"):
         return f'{problem}. If it belongs there, replace the table with {table} = "{key}=VALUE,..."'
     return problem
 
@@ -284,7 +286,8 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     """Merge the three sources. `flags` is keyed by setting name, with None for unset. Raises StartRefused."""
     if config_file is None and variables.get("KVSTORE_CONFIG"):
         config_file = Path(variables["KVSTORE_CONFIG"])
-    from_file = read_file(config_file) if config_file else {}
+    given = {one.name for one in SETTINGS if flags.get(one.name) is not None or one.variable in variables}
+    from_file = read_file(config_file, given) if config_file else {}
     chosen: dict[str, Any] = {}
     secret_file: Path | None = None
     root_token_file: Path | None = None

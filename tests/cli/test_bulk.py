@@ -284,11 +284,10 @@ def test_a_later_record_replaces_a_ttl_or_a_lease(ctl):
     assert found == [("kept", "2", 0), ("leased", "2", 0), ("timed", "2", 1)]
 
 
-def test_an_empty_pipe_is_a_failure(ctl, tmp_path):
-    assert "--allow-empty" in ctl.error("import", "-", exit_code=1)
-    assert ctl.json("import", "-", "--allow-empty")["imported"] == 0
-    (tmp_path / "empty").touch()
-    assert ctl.json("import", str(tmp_path / "empty"))["imported"] == 0
+def test_an_export_that_fails_at_once_fails_the_import_but_an_empty_one_does_not(ctl):
+    nothing = ctl("export", "-", "--keyspace", "missing", exit_code=3).stdout_bytes
+    assert "stdin:1: the export that wrote" in ctl("import", "-", stdin=nothing, exit_code=1).stderr
+    assert ctl.json("import", "-", stdin=ctl("export", "-").stdout_bytes)["imported"] == 0
 
 
 def test_an_export_that_fails_midway_fails_the_import(ctl, monkeypatch):
@@ -298,5 +297,5 @@ def test_an_export_that_fails_midway_fails_the_import(ctl, monkeypatch):
 
     monkeypatch.setattr(bulk, "_timed_items", one_key)
     partial = ctl("export", "-", exit_code=1).stdout_bytes
-    for flags in ((), ("--skip-bad",), ("--allow-empty",)):
+    for flags in ((), ("--skip-bad",)):
         assert "stdin:2: the export that wrote" in ctl("import", "-", *flags, stdin=partial, exit_code=1).stderr

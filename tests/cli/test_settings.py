@@ -238,6 +238,8 @@ def test_every_field_of_a_node_can_be_set_and_is_documented() -> None:
 def test_a_setting_inside_a_table_is_refused(tmp_path, table, header):
     spellings = [key for one in SETTINGS for key in (one.name, one.name.replace("-", "_"), one.variable, one.flag)]
     for key in (*spellings, "root-tokens-file"):
+        if table == "labels" and key in ("name", "data"):  # given as flags, so these are labels
+            continue
         with pytest.raises(StartRefused, match=rf"node\.toml: '{key}' is a setting.*\[{table}\]; move it "):
             settings(tmp_path, flags=BASE | {"labels": "zone=a"}, toml=f'{header.format(table)}\n{key} = "x"')
 
@@ -246,7 +248,10 @@ def test_labels_that_are_not_settings(tmp_path):
     labels = dict.fromkeys(("zone", "host", "rack", "region", "data-center", "node_name", "label", "tls"), "a b")
     toml = "[labels]\n" + "".join(f'{name} = "{value}"\n' for name, value in labels.items())
     assert settings(tmp_path, flags=BASE, toml=toml).config.labels == labels
-    assert settings(tmp_path, flags=BASE, toml='labels = "data=ssd"').config.labels == {"data": "ssd"}
+    assert settings(tmp_path, flags=BASE, toml='labels = "join=a"').config.labels == {"join": "a"}
+    assert settings(tmp_path, flags=BASE, toml='[labels]\ndata = "ssd"').config.labels == {"data": "ssd"}
+    with pytest.raises(StartRefused, match="'data' is a setting"):
+        settings(tmp_path, flags={"name": "n1"}, toml='[labels]\ndata = "/var/lib/kvstore"')
 
 
 @pytest.mark.parametrize(
