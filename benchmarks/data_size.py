@@ -23,8 +23,8 @@ import uvloop
 
 from benchmarks.command import data_folder
 from benchmarks.groups import cpu_seconds
-from kvstore.cli.load import Load
-from kvstore.cli.workloads import WORKLOADS, Plan, key_of
+from kvstore.cli.benchmark.load import Load
+from kvstore.cli.benchmark.workloads import WORKLOADS, Plan, key_of
 from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster, until
 

@@ -58,7 +58,7 @@ class Side:
         self._cluster, self._client, self._http, self._keys = cluster, client, http, keys
 
     async def fill(self) -> None:
-        from kvstore.cli.workloads import key_of
+        from kvstore.cli.benchmark.workloads import key_of
 
         url = self._cluster.url("n1") + "/v1/settings"
         async with self._http.patch(url, json=UNTOUCHED) as response:
@@ -79,8 +79,8 @@ class Side:
         return counts
 
     async def turn(self, name: str, callers: int, seconds: float) -> dict[str, float]:
-        from kvstore.cli.load import Load
-        from kvstore.cli.workloads import WORKLOADS, Plan
+        from kvstore.cli.benchmark.load import Load
+        from kvstore.cli.benchmark.workloads import WORKLOADS, Plan
 
         leader = await self._cluster.leader()
 

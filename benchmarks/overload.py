@@ -42,7 +42,7 @@ from kvstore import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB, STREAM_PROTOCOL
 from kvstore.base.shards import Route
-from kvstore.cli.histogram import Histogram
+from kvstore.cli.benchmark.histogram import Histogram
 from kvstore.testing.process_cluster import ProcessCluster
 from kvstore.wire.stream import GetRoutes, Hello, Mutate, Refused, Results, Routes, Welcome, decode_replies, encode
 

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parent.parent
 LAYERS = (
     "raft",
     "kvstore.base",
+    "kvstore.system",
     "kvstore.operations",
     "kvstore.wire",
     "kvstore.runs",
@@ -183,7 +184,7 @@ def test_every_third_party_import_is_a_dependency() -> None:
     imported = set()
     for path in _modules():
         packages = {module.split(".")[0] for module in _imports(path)}
-        assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.http2"
+        assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.transport.http2"
         imported |= packages - etcd_extra if _name(path).startswith("kvstore.api.etcd") else packages
     foreign = imported - set(sys.stdlib_module_names) - {"raft", "kvstore"} - optional
     assert foreign <= named, foreign - named

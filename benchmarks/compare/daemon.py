@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.base.child_process import tie_to_parent
+from kvstore.system.child_process import tie_to_parent
 
 END_SECONDS_MAX = 15.0
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from benchmarks.compare.wire import BULK, WireError
 from benchmarks.compare.workloads import VALUE_BYTES, VALUES, scan_end, scattered, values
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.workloads import Kind
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8

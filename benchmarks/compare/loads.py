@@ -15,8 +15,8 @@ from benchmarks.compare.native import Told, children_cpu, percentiles
 from benchmarks.compare.store import Outcome
 from benchmarks.compare.wire import BULK, Fleet, Wire
 from benchmarks.compare.workloads import Spec
-from kvstore.cli.load import Tally
-from kvstore.cli.workloads import Operation
+from kvstore.cli.benchmark.load import Tally
+from kvstore.cli.benchmark.workloads import Operation
 
 BULK_SECONDS_MAX = 600.0
 BULK_CALLERS = 32  # enough to cover every wait of the store; more did not help any of them

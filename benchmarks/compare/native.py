@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.base.child_process import tie_to_parent
-from kvstore.cli.histogram import Histogram
+from kvstore.cli.benchmark.histogram import Histogram
+from kvstore.system.child_process import tie_to_parent
 
 GRACE_SECONDS = 20.0  # beyond what it was asked to run
 WRK_CONNECTIONS = 64

@@ -17,9 +17,9 @@ from benchmarks.compare.store import Outcome
 from benchmarks.compare.workloads import VALUE_BYTES, WORKLOADS, Spec, batches, key_of, values
 from kvstore import __version__
 from kvstore.base.errors import KVError
-from kvstore.cli.bulk import put_all
-from kvstore.cli.load import Load, Tally
-from kvstore.cli.workloads import Kind, Operation, Plan
+from kvstore.cli.benchmark.load import Load, Tally
+from kvstore.cli.benchmark.workloads import Kind, Operation, Plan
+from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster
 

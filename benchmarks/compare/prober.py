@@ -15,7 +15,7 @@ from typing import cast
 
 from benchmarks.compare.wire import Wire, WireError
 from benchmarks.compare.workloads import key_of
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.workloads import Kind
 
 PUT_EVERY_SECONDS = 0.01
 CONNECT_SECONDS_MAX = 1.0

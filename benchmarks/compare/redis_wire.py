@@ -9,7 +9,7 @@ from collections import deque
 
 from benchmarks.compare.wire import BULK, WireError
 from benchmarks.compare.workloads import VALUES, scattered, values
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.workloads import Kind
 
 BULK_PUTS = 500  # of one MSET
 OPENING = -1

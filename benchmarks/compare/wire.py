@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Protocol, cast
 
-from kvstore.cli.load import Tally
-from kvstore.cli.workloads import Kind, Operation
+from kvstore.cli.benchmark.load import Tally
+from kvstore.cli.benchmark.workloads import Kind, Operation
 
 PER_CONNECTION_MAX = 50  # callers; their requests must fit the least send window that a server grants, 64 KiB
 OPEN_SECONDS_MAX = 10.0

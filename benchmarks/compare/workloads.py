@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import gcd
 
-from kvstore.cli.workloads import WORKLOADS as MIXES
-from kvstore.cli.workloads import Kind, Operation, Plan, Workload
+from kvstore.cli.benchmark.workloads import WORKLOADS as MIXES
+from kvstore.cli.benchmark.workloads import Kind, Operation, Plan, Workload
 
 VALUE_BYTES = 100
 KEY_FORMAT = b"key:%012d"  # 16 bytes, the format of redis-benchmark's keys

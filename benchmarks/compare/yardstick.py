@@ -18,8 +18,8 @@ from benchmarks.compare.loads import BULK_SECONDS_MAX, bulk_outcome
 from benchmarks.compare.own import BULK_CHUNK
 from benchmarks.compare.store import Outcome
 from benchmarks.compare.workloads import Spec, batches
-from kvstore.cli.load import Tally
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.load import Tally
+from kvstore.cli.benchmark.workloads import Kind
 
 MAP_BYTES = 16 << 30  # address space, not memory
 

@@ -13,7 +13,7 @@ from collections import deque
 
 from benchmarks.compare.wire import BULK, WireError
 from benchmarks.compare.workloads import VALUE_BYTES, VALUES, scattered, values
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.workloads import Kind
 
 ROOT = b"/bench"
 SESSION_MS = 30_000

@@ -26,8 +26,8 @@ from typing import Any
 
 import uvloop
 
-from kvstore.base.child_process import tie_to_parent
 from kvstore.client import Client, SyncClient
+from kvstore.system.child_process import tie_to_parent
 
 VALUE = random.Random(1).randbytes(100)
 WARMUP_SHARE = 0.25

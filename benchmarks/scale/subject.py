@@ -24,8 +24,8 @@ from benchmarks.scale.points import Point
 from benchmarks.scale.results import Asked, Turn
 from kvstore.base.errors import KVError
 from kvstore.base.shards import Route
-from kvstore.cli.load import Load
-from kvstore.cli.workloads import WORKLOADS, Plan, key_of
+from kvstore.cli.benchmark.load import Load
+from kvstore.cli.benchmark.workloads import WORKLOADS, Plan, key_of
 from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster, until
 

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 from benchmarks.stalls.watch import Watch
-from kvstore.cli import serve
 from kvstore.cli.main import kvstore
-from kvstore.cli.settings import ServeSettings
+from kvstore.cli.server import serve
+from kvstore.cli.server.settings import ServeSettings
 
 OUT = "WATCH_OUT"
 

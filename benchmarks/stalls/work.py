@@ -31,7 +31,7 @@ import aiohttp
 
 from benchmarks.stalls.raw import RawStream
 from kvstore.base.errors import KVError, Unavailable
-from kvstore.cli.bulk import CHUNK_LINES, FRAMES_MAX
+from kvstore.cli.transfer.bulk import CHUNK_LINES, FRAMES_MAX
 from kvstore.client import Client
 from kvstore.operations import Put
 from kvstore.testing.process_cluster import ProcessCluster

@@ -29,7 +29,7 @@ from benchmarks.compare.etcd_wire import (
 )
 from benchmarks.compare.wire import WireError
 from benchmarks.compare.workloads import key_of
-from kvstore.cli.workloads import Kind
+from kvstore.cli.benchmark.workloads import Kind
 
 WATCH = b"/etcdserverpb.Watch/Watch"
 EVENT_MARK = field(1, key_of(0))[:8]  # the start of KeyValue.key: once in each event, and in no benchmark value

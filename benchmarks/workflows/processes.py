@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvstore.base.child_process import tie_to_parent
+from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.ports import free_port
 from kvstore.testing.process_cluster import until
 

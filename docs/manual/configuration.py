@@ -12,7 +12,7 @@ import msgspec
 from kvstore.base import limits
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import CODES
-from kvstore.cli.settings import LOG_FORMATS, LOG_LEVELS, SETTINGS, Setting
+from kvstore.cli.server.settings import LOG_FORMATS, LOG_LEVELS, SETTINGS, Setting
 from kvstore.meta import settings as thresholds
 from kvstore.meta.settings import DEFAULTS, Thresholds
 

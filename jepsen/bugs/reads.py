@@ -22,7 +22,7 @@ BUGS = (
                 "self.rounds[context] = round_",
                 "self.confirmed.append(round_)",
             ),
-            Edit("kvstore.host.read_gets:GetQueue._begin", "self._voters.quorum(replica)", "{}"),
+            Edit("kvstore.host.reads.gets:GetQueue._begin", "self._voters.quorum(replica)", "{}"),
         ),
         world=Store("register", ("partition-leader",), {**_BY_ROUNDS, **_IGNORANT, "nodes": 5, "faults_at_once": 1}),
     ),
@@ -30,7 +30,7 @@ BUGS = (
         name="unconfirmed-get-is-missing",
         says="A node reports a key as missing, instead of handing it back, when it cannot confirm that it leads.",
         seen="classic (an error taken for an empty result)",
-        patches=(Edit("kvstore.host.read_gets:GetQueue._read", "else HANDED_BACK", "else None"),),
+        patches=(Edit("kvstore.host.reads.gets:GetQueue._read", "else HANDED_BACK", "else None"),),
         world=Store("register", ("transfer", "partition-leader"), {**_BY_ROUNDS, "skew_ms": 0}),
     ),
     Bug(

@@ -22,8 +22,8 @@ import aiohttp
 
 from jepsen.saga import trace
 from jepsen.saga.orders import Orders
-from kvstore.base.child_process import environment, tie_to_parent
 from kvstore.client import Client
+from kvstore.system.child_process import environment, tie_to_parent
 from kvstore.testing import ProcessCluster
 
 LEASE_SECONDS = 5

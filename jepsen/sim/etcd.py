@@ -14,8 +14,8 @@ from typing import cast
 
 from jepsen.sim.http import Served
 from jepsen.sim.network import Host, Stream
-from kvstore.api.etcd.listener import EtcdSite
-from kvstore.api.tls_site import AcceptedSocket
+from kvstore.api.etcd.transport.listener import EtcdSite
+from kvstore.api.http.tls_site import AcceptedSocket
 from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.metrics import Metrics
 from kvstore.node.etcd import NodeEtcd

@@ -21,12 +21,12 @@ from unittest import mock
 from jepsen.sim import wire
 from jepsen.sim.network import Network
 from jepsen.sim.threads import Threads, virtual_waits
-from kvstore.base.framing import HEAD_BYTES, MESSAGE, framed
 from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.client import SyncClient, blocking_stream, channels, direct, sync
 from kvstore.client.blocking_stream import BlockingStream
 from kvstore.client.connection import ConnectionLost
 from kvstore.client.link import DIAL_SECONDS
+from kvstore.wire.framing import HEAD_BYTES, MESSAGE, framed
 from kvstore.wire.stream import Hello, Welcome
 
 T = TypeVar("T")

@@ -16,10 +16,10 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from kvstore.api.identity import CALLER, PRINCIPAL_HEADER, RECHECK, caller_of, identify, watch_access
+from kvstore.api.http.identity import CALLER, PRINCIPAL_HEADER, RECHECK, caller_of, identify, watch_access
+from kvstore.api.http.sockets import reset
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rules import BACKUP, CREDENTIAL_CHANGES, EVENTS, ROUTES, RULES, STREAM, Need, route_name
-from kvstore.api.sockets import reset
 from kvstore.base.errors import Forbidden, KVError, Unauthenticated
 from kvstore.router.forward import SIGNATURE_HEADER
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller

@@ -15,17 +15,17 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.access import AccessControl
-from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.dashboard import page
 from kvstore.api.dashboard.events import EventsEndpoint
-from kvstore.api.identity import AUTHENTICATOR
-from kvstore.api.in_flight import IN_FLIGHT, InFlight
+from kvstore.api.http.body import BodyReader, permission
+from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.identity import AUTHENTICATOR
+from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
+from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.middleware import Fatal, edge
-from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.rest.admin import AdminEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
 from kvstore.api.rest.batch import BatchEndpoint
-from kvstore.api.rest.body import BodyReader, permission
 from kvstore.api.rest.consistency import ConsistencyEndpoint
 from kvstore.api.rest.defrag import DefragEndpoint
 from kvstore.api.rest.fast_path import DATA_PATH, DataPath

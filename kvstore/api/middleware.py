@@ -15,10 +15,10 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
-from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.in_flight import InFlight
+from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.in_flight import InFlight
+from kvstore.api.http.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.api.rest.conditions import refuse_unsupported
-from kvstore.api.rest.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
 from kvstore.base.metrics import Metrics
 

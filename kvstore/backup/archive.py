@@ -18,8 +18,8 @@ from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.piece import PART, sync_folder
-from kvstore.base.private_files import FILE_MODE, create_private
 from kvstore.storage.syscalls import sync_file
+from kvstore.system.private_files import FILE_MODE, create_private
 
 SUFFIX = ".tar"
 

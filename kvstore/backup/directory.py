@@ -20,7 +20,7 @@ from kvstore.backup.files import MANIFEST, PIECE, BackupFiles
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.lock import LOCK_FILE, locked
 from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
-from kvstore.base.private_files import make_private_directory
+from kvstore.system.private_files import make_private_directory
 
 RESUME_MS_MAX = 24 * 3_600_000
 """Older pieces are fetched again, to bound the time span of a backup."""

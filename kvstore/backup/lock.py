@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvstore.base.private_files import FILE_MODE
+from kvstore.system.private_files import FILE_MODE
 
 LOCK_FILE = "backup.lock"
 

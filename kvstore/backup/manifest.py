@@ -20,9 +20,9 @@ from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
 from kvstore.base.policy_document import KIND_DEFAULTS, Kind, PolicyDocument
-from kvstore.base.private_files import create_private
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
+from kvstore.system.private_files import create_private
 
 # A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
 POLICY_FORMAT = 2  # adds `policy`

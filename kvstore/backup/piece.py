@@ -36,11 +36,11 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.private_files import create_private
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
 from kvstore.storage.state.chunks import Pair, decode_chunk
 from kvstore.storage.syscalls import sync_file
+from kvstore.system.private_files import create_private
 
 PART = ".part"
 

@@ -2,6 +2,6 @@
 
 Read first: errors, limits.
 
-Invariant: this package imports no other package of the store.
+Invariant: this package imports no other package of the store, and opens no files or sockets.
 Invariant: field order in shards.py is a wire and disk format. New fields go at the end and have a default.
 """

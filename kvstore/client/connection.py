@@ -15,15 +15,15 @@ from typing import NoReturn, Protocol
 
 import aiohttp
 
-from kvstore.base.channel import Channel, ChannelClosed, as_channel
 from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
-from kvstore.base.framing import OFFER
-from kvstore.base.handshake import record_response, recorded_responses
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
-from kvstore.base.plain_channel import dialed_channel
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
 from kvstore.client.resolver import DaemonResolver
 from kvstore.client.tcp import ClosingConnector
+from kvstore.wire.channel import Channel, ChannelClosed, as_channel
+from kvstore.wire.framing import OFFER
+from kvstore.wire.handshake import record_response, recorded_responses
+from kvstore.wire.plain_channel import dialed_channel
 
 STREAM_PATH = "/v1/stream"
 CLOSE_SECONDS_MAX = 0.5  # limit for the closing handshake

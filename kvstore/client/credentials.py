@@ -19,7 +19,7 @@ from typing import Any
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import KIB
-from kvstore.base.trust import client_context
+from kvstore.wire.trust import client_context
 
 File = str | os.PathLike[str]
 

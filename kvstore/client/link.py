@@ -34,7 +34,6 @@ from kvstore.base.limits import (
     STREAM_PROTOCOL,
     STREAM_REPLY_BYTES_MAX,
 )
-from kvstore.base.progress import ProgressDeadline, transfer_seconds_max
 from kvstore.base.shards import Route
 from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver, progress_at
 from kvstore.client.held import Held, Key, key_of
@@ -44,6 +43,7 @@ from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
 from kvstore.client.window import Window
 from kvstore.operations import Delta
+from kvstore.wire.progress import ProgressDeadline, transfer_seconds_max
 from kvstore.wire.stream import (
     HANDED_BACK,
     Cancel,

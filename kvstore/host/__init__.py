@@ -2,12 +2,14 @@
 
 Read core.py and driver.py first; kvstore/replica covers a single group. The other modules, by topic:
 
-    replicas      lifecycle, replica_factory, ranges, split_apply, merge_apply, snapshots
-    reads         read_index, read_rounds, shared_rounds
+    replicas      lifecycle, replica_factory, ranges, split_apply, merge_apply, snapshots, keyspace_purge
+    reads         the subpackage reads/
+    writes        pacing, fair_turns, upkeep
     elections     campaign_scheduler, campaign_limiter, hibernation, liveness
-    messages      outbox, peer_set, commit_piggyback
-    storage       flush, defrag, backup, hashes
+    messages      outbox, peer_set, commit_piggyback, version_evidence
+    storage       flush, defrag, backup, backup_source, hashes
     faults        fail_stop, slow_disk, rollback
+    metrics       gauges
 
 Invariant: an iteration is synchronous; nothing awaits in the middle of a state change.
 Invariant: messages that promise durability (`Ready.after_append`) are sent only after the log write completes.

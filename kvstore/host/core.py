@@ -34,10 +34,10 @@ from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.host.outbox import Outbox, add_to
 from kvstore.host.pacing import Pacer
 from kvstore.host.peer_set import PeerSet
-from kvstore.host.read_index import ReadIndexBatcher
-from kvstore.host.read_rounds import ReadRounds, wants_round
+from kvstore.host.reads.read_index import ReadIndexBatcher
+from kvstore.host.reads.rounds import ReadRounds, wants_round
+from kvstore.host.reads.shared_rounds import ALL_GROUPS
 from kvstore.host.rollback import RollbackGuard
-from kvstore.host.shared_rounds import ALL_GROUPS
 from kvstore.host.upkeep import Upkeep
 from kvstore.replica.apply import Applier
 from kvstore.replica.environment import Environment

@@ -28,7 +28,7 @@ from kvstore.host.flush import Flusher
 from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
-from kvstore.host.read_rounds import ASK_ALL_MS
+from kvstore.host.reads.rounds import ASK_ALL_MS
 from kvstore.host.slow_disk import SlowDisk
 from kvstore.host.snapshots import Snapshots
 from kvstore.host.version_evidence import learn_from_entries

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.base.private_files import create_private
 from kvstore.meta.policy import Policy
 from kvstore.storage.syscalls import sync_file, sync_path
+from kvstore.system.private_files import create_private
 
 logger = logging.getLogger(__name__)
 

@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING
 
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
-from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.connection_slots import ConnectionSlots
-from kvstore.api.etcd import election, gateway, kv, lease, lock, watch
+from kvstore.api.etcd import election, kv, lease, lock, watch
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.endpoint import Endpoint
-from kvstore.api.etcd.grpc_server import GrpcServer
-from kvstore.api.etcd.http2 import Http2Pool
-from kvstore.api.etcd.listener import EtcdSite
-from kvstore.api.rest.body import BodyReader
-from kvstore.api.server import ApiRunner
+from kvstore.api.etcd.transport import gateway
+from kvstore.api.etcd.transport.grpc_server import GrpcServer
+from kvstore.api.etcd.transport.http2 import Http2Pool
+from kvstore.api.etcd.transport.listener import EtcdSite
+from kvstore.api.http.body import BodyReader
+from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.connection_slots import ConnectionSlots
+from kvstore.api.http.server import ApiRunner
 from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
 from kvstore.base.metrics import Metrics

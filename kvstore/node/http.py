@@ -21,12 +21,12 @@ from aiohttp import web
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import ADMIN_PATH, AUTH_HEADER, FOUNDING_PATH, check_headers, check_signature
 from kvstore.api.app import build_app
-from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.connection_slots import ConnectionSlots
-from kvstore.api.rest.body import BodyReader, decode_json
-from kvstore.api.rest.problems import problem_of
-from kvstore.api.server import ApiRunner
-from kvstore.api.tls_site import TlsSite
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.connection_slots import ConnectionSlots
+from kvstore.api.http.problems import problem_of
+from kvstore.api.http.server import ApiRunner
+from kvstore.api.http.tls_site import TlsSite
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import KVError, StartRefused, Unauthenticated, Unavailable

@@ -31,7 +31,6 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
-from kvstore.base.switch_interval import short_switch_interval
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
@@ -70,6 +69,7 @@ from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state.store import LmdbStateStore
+from kvstore.system.switch_interval import short_switch_interval
 from kvstore.transport.hello import Identity
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.peer_link import WebSocketTransport

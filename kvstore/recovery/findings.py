@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from kvstore.base.private_files import create_private
 from kvstore.operations.two_phase import KeyRange
+from kvstore.system.private_files import create_private
 
 NAMED_MAX = 8  # in a message; the fields have the rest
 _REPORTS = "recovery-*.json"

@@ -35,7 +35,7 @@ class Round:
     since_ms: int = 0  # arrival of the first request, boot clock; 0 = unknown
     operations: int = 0  # includes those of requests that have since expired
     served: int = 0  # requests already returned by `take_served`
-    shared: bool = False  # relies only on a node-wide probe (host/shared_rounds)
+    shared: bool = False  # relies only on a node-wide probe (host/reads/shared_rounds)
     index: int = 0  # 0 until confirmed
     confirmed_ms: int = 0
 

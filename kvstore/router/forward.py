@@ -19,16 +19,16 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from kvstore.base.channel import ChannelClosed, WebSocketChannel
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
-from kvstore.base.handshake import record_response, recorded_responses
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
-from kvstore.base.progress import ProgressDeadline
 from kvstore.operations.codec import first_priority
 from kvstore.operations.traits import Priority
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.wire import stream
+from kvstore.wire.channel import ChannelClosed, WebSocketChannel
+from kvstore.wire.handshake import record_response, recorded_responses
+from kvstore.wire.progress import ProgressDeadline
 from kvstore.wire.stream import Hello, Mutate, Read, Refused, Results
 
 logger = logging.getLogger(__name__)

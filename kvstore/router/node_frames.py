@@ -15,8 +15,8 @@ import msgspec
 
 from kvstore.base.config import ReadMode
 from kvstore.host.driver import HostDriver
-from kvstore.host.led_shards import LedShard
-from kvstore.host.read_gets import read_in_steps
+from kvstore.host.reads.gets import read_in_steps
+from kvstore.host.reads.led_shards import LedShard
 from kvstore.operations import Failure, Get, Mutation, Result, encode
 from kvstore.replica.requests import Answer, ReplyTo
 from kvstore.router.local import overloaded, queue_read, stage_write

@@ -20,12 +20,12 @@ import lmdb
 
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
-from kvstore.base.private_files import create_private
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.syscalls import sync_file, sync_path
+from kvstore.system.private_files import create_private
 
 HEADROOM_BYTES = 2 * JOURNAL_BYTES_MAX
 """Free space that the copy leaves for the journal and the other store."""

@@ -27,7 +27,6 @@ import lmdb
 
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import LMDB_MAP_BYTES
-from kvstore.base.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
@@ -36,6 +35,7 @@ from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
 
 __all__ = ["DataDirectory", "DiskWatch"]
 

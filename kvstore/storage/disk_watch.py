@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES
-from kvstore.base.private_files import FILE_MODE
 from kvstore.storage.syscalls import allocate
+from kvstore.system.private_files import FILE_MODE
 
 logger = logging.getLogger(__name__)
 

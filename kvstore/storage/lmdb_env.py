@@ -14,10 +14,10 @@ import lmdb
 
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import MIB
-from kvstore.base.private_files import FILE_MODE, make_private_directory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
 from kvstore.storage.os_limits import errno_of
+from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 LOCK_FILE = "lock.mdb"
 COPY_FILE = "data.mdb.defrag"

@@ -10,9 +10,9 @@ from contextlib import ExitStack
 from typing import cast
 from unittest import mock
 
-from kvstore.api.connection_slots import SlotHolder
-from kvstore.api.server import BoundedServer
-from kvstore.api.tls_site import TlsSite
+from kvstore.api.http.connection_slots import SlotHolder
+from kvstore.api.http.server import BoundedServer
+from kvstore.api.http.tls_site import TlsSite
 from kvstore.node import Node
 from kvstore.node.http import NodeHttp
 

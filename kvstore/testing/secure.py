@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvstore.base.certificates import make_ca, make_node
+from kvstore.transport.certificates import make_ca, make_node
 
 
 def secure_flags(folder: Path, hosts: Sequence[str] = ("127.0.0.1",)) -> list[str]:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-from kvstore.base.child_process import environment, tie_to_parent
+from kvstore.system.child_process import environment, tie_to_parent
 
 
 class ServeProcess:

@@ -18,7 +18,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.channel import Channel, ChannelClosed
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX
 from kvstore.transport.frames import (
     FRAME_MESSAGES_MAX,
@@ -33,6 +32,7 @@ from kvstore.transport.frames import (
 from kvstore.transport.hello import Fault, HelloError, fault_of_closed, refuse
 from kvstore.transport.protocol import GroupMessage, PeerHandler, PeerHello
 from kvstore.transport.settings import TransportSettings
+from kvstore.wire.channel import Channel, ChannelClosed
 
 log = logging.getLogger(__name__)
 

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 
 import aiohttp
 
-from kvstore.base.channel import Channel
-from kvstore.base.framing import OFFER
-from kvstore.base.plain_channel import dialed_channel
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import HelloError, Identity, Purpose, greet_as_dialer, refuse
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import PeerHello
 from kvstore.transport.settings import TransportSettings
+from kvstore.wire.channel import Channel
+from kvstore.wire.framing import OFFER
+from kvstore.wire.plain_channel import dialed_channel
 
 PATHS = {
     Purpose.RAFT: "/v1/peer/raft",

@@ -28,10 +28,10 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
 
-from kvstore.base.channel import Channel, ChannelClosed, TextMessage, as_channel
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.limits import PEER_PROTOCOL
 from kvstore.transport.protocol import PeerHello
+from kvstore.wire.channel import Channel, ChannelClosed, TextMessage, as_channel
 
 WebSocket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
 

@@ -23,7 +23,6 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.base.channel import Channel, WebSocketChannel
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.crash_detection import Reach, probe
@@ -36,6 +35,7 @@ from kvstore.transport.quiet_log import QuietLog
 from kvstore.transport.settings import TransportSettings
 from kvstore.transport.snapshot_stream import SnapshotReceiver, SnapshotSender
 from kvstore.transport.upgrade import GONE_STATUS, accept_channel, upgrade
+from kvstore.wire.channel import Channel, WebSocketChannel
 
 log = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ from typing import NoReturn
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from kvstore.base.certificates import hosts_of, is_ca, is_node, strict_faults
 from kvstore.base.config import Phase
 from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.base.limits import MIB
-from kvstore.base.trust import VERIFY_FLAGS
+from kvstore.transport.certificates import hosts_of, is_ca, is_node, strict_faults
+from kvstore.wire.trust import VERIFY_FLAGS
 
 logger = logging.getLogger(__name__)
 

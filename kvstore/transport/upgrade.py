@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from kvstore.base.channel import Channel, WebSocketChannel
-from kvstore.base.framing import FRAMING_HEADER, PLAIN, offered
-from kvstore.base.plain_channel import PlainChannel
+from kvstore.wire.channel import Channel, WebSocketChannel
+from kvstore.wire.framing import FRAMING_HEADER, PLAIN, offered
+from kvstore.wire.plain_channel import PlainChannel
 
 GONE_STATUS = 400
 """For the response that aiohttp requires even though the client is gone."""

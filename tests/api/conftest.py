@@ -17,9 +17,9 @@ from aiohttp import web
 from yarl import URL
 
 from kvstore.api.app import build_app
-from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.rest.body import BodyReader
-from kvstore.api.server import ApiRunner
+from kvstore.api.http.body import BodyReader
+from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.server import ApiRunner
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from tests.api.fake_backend import FakeAdmin, FakeRouter

@@ -7,8 +7,8 @@ import gzip
 import msgspec
 import pytest
 
-from kvstore.api.rest.body import decode_json
-from kvstore.api.rest.encoding import encode_msgpack
+from kvstore.api.http.body import decode_json
+from kvstore.api.http.encoding import encode_msgpack
 from kvstore.base.errors import Invalid
 from kvstore.operations import Found
 from tests.api.conftest import Served

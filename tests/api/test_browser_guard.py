@@ -7,7 +7,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from tests.api.conftest import Serve, Served

@@ -23,7 +23,7 @@ from aiohttp import ClientSession, web
 from kvstore.api.app import build_app
 from kvstore.api.dashboard.events import BEAT_SECONDS, GATHER_SECONDS_MAX, MAP_SECONDS
 from kvstore.api.dashboard.warn_levels import WARN
-from kvstore.api.server import ApiRunner
+from kvstore.api.http.server import ApiRunner
 from kvstore.base.errors import Compacted
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics

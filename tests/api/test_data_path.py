@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvstore.api import server
+from kvstore.api.http import server
 from kvstore.base.errors import CODES, ERRORS, Code
 from kvstore.operations import Failure
 from kvstore.wire.stream import Mutate, Read, Refused

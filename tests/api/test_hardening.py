@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from kvstore.api.connection import BoundedHandler, Connection
-from kvstore.api.rest.body import BodyReader
+from kvstore.api.http.body import BodyReader
+from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.api.stream.session import StreamSession
 from kvstore.operations import Found
 from tests.api.conftest import Serve, Served, read_to_end

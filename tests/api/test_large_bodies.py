@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from kvstore.api.http.body import BodyReader
 from kvstore.api.rest.batch import decode_batch
-from kvstore.api.rest.body import BodyReader
 from kvstore.api.rest.txn import decode_txn
 from kvstore.base.errors import ShareExceeded, TooLarge
 from kvstore.base.limits import MIB, SLICE_SECONDS, Limits

@@ -8,8 +8,8 @@ import resource
 import aiohttp
 import pytest
 
-from kvstore.api import open_files, server
-from kvstore.api.open_files import INTERNAL_MIN, OPEN_FILES_NEEDED, OPEN_FILES_WANTED, Budget, budget_for
+from kvstore.api.http import open_files, server
+from kvstore.api.http.open_files import INTERNAL_MIN, OPEN_FILES_NEEDED, OPEN_FILES_WANTED, Budget, budget_for
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import CONNECTIONS_MAX
 from kvstore.transport.dial import PEER_HEADER

@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from kvstore.api import refusal_pace
-from kvstore.api.refusal_pace import BURST_SECONDS, RefusalPace
+from kvstore.api.http import refusal_pace
+from kvstore.api.http.refusal_pace import BURST_SECONDS, RefusalPace
 from kvstore.base.errors import Code, Overloaded
 from kvstore.wire.stream import Refused, Results
 from tests.api.conftest import Serve, Served

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 from aiohttp.http import HttpRequestParser
 
-from kvstore.api.connection import REQUEST_LINE_BYTES_MAX
-from kvstore.api.request_scanner import RequestScanner
+from kvstore.api.http.connection import REQUEST_LINE_BYTES_MAX
+from kvstore.api.http.request_scanner import RequestScanner
 from kvstore.api.rest.fast_path import WANTED_HEADERS
 
 GET = b"GET /v1/kv/default/k HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -10,11 +10,11 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from jepsen.sim.loop import simulated
-from kvstore.api.rest import body
+from kvstore.api.http import body
 from kvstore.api.stream import socket as stream_socket
-from kvstore.base import channel as channels
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
+from kvstore.wire import channel as channels
 from kvstore.wire.stream import encode
 from tests.api.test_stream_framings import channel, results  # noqa: F401
 from tests.api.test_stream_session import get

@@ -9,11 +9,11 @@ import aiohttp
 import pytest
 
 from kvstore.api.stream.socket import STREAMS
-from kvstore.base.channel import Channel, ChannelClosed
-from kvstore.base.framing import FRAMING_HEADER, OFFER, PLAIN
-from kvstore.base.plain_channel import PlainChannel
 from kvstore.client.connection import WebSocketConnector
 from kvstore.operations import Found
+from kvstore.wire.channel import Channel, ChannelClosed
+from kvstore.wire.framing import FRAMING_HEADER, OFFER, PLAIN
+from kvstore.wire.plain_channel import PlainChannel
 from kvstore.wire.stream import Hello, Mutate, Results, Welcome, decode_replies, encode
 from tests.api.conftest import Served
 from tests.api.test_stream_session import get, put

@@ -14,7 +14,7 @@ from kvstore.api.rest.txn import decode_txn
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import finish
-from kvstore.cli.txn import parse_txn
+from kvstore.cli.keys.txn import parse_txn
 
 DOCUMENT = {
     "compare": [{"key": "é", "op": "!=", "value": ""}, {"prefix": "a/", "keys": [{"key": "a/1", "mod_revision": 7}]}],

@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from yarl import URL
 
-from kvstore.api.rest.body import decode_document
+from kvstore.api.http.body import decode_document
 from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.run_store import RunStore
 from kvstore.base.errors import Invalid, Overloaded

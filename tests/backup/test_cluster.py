@@ -28,7 +28,7 @@ from kvstore.backup.piece import PieceReader
 from kvstore.backup.verify import verify
 from kvstore.base.errors import KVError, StaleRoute
 from kvstore.base.shards import Route
-from kvstore.cli.backup import NICENESS
+from kvstore.cli.backups.backup import NICENESS
 from kvstore.client import Client
 from kvstore.operations import Item
 from kvstore.storage.keys import DATA

@@ -11,8 +11,8 @@ import orjson
 import pytest
 from click.testing import CliRunner, Result
 
+from kvstore.cli.backups.restore import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.cli.main import kvctl
-from kvstore.cli.restore import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.storage.protocol import Record
 from tests.backup.pieces import write_backup
 

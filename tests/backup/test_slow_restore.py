@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
 from jepsen.sim.loop import simulated
-from kvstore.cli.restore import BATCH_BYTES, KeyspaceRestore
+from kvstore.cli.backups.restore import BATCH_BYTES, KeyspaceRestore
 from kvstore.operations import Item
 
 RATE = 15_000  # bytes per second: an eighth of 1 Mbit/s

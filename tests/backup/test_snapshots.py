@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
-from kvstore.cli import backup_run
+from kvstore.cli.backups import backup_run
 from kvstore.cli.failure import CommandFailed
 from kvstore.client import snapshot as client_snapshot
 from kvstore.host import backup_source

@@ -33,7 +33,7 @@ from benchmarks.compare.redis_wire import RedisWire, command
 from benchmarks.compare.wire import BULK, Fleet, Wire, WireError, connections_for
 from benchmarks.compare.workloads import WORKLOADS, Spec, key_of, scattered
 from benchmarks.compare.zookeeper_wire import ZooKeeperWire, buffer
-from kvstore.cli.workloads import Kind, Operation
+from kvstore.cli.benchmark.workloads import Kind, Operation
 
 VALUE = b"v" * 100
 

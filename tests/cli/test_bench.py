@@ -9,10 +9,10 @@ import random
 import pytest
 
 from kvstore.base.errors import Overloaded
-from kvstore.cli.bench import latency_json
-from kvstore.cli.histogram import Histogram
-from kvstore.cli.load import Load
-from kvstore.cli.workloads import KEY_PREFIX, WORKLOADS, Kind, Plan
+from kvstore.cli.benchmark.bench import latency_json
+from kvstore.cli.benchmark.histogram import Histogram
+from kvstore.cli.benchmark.load import Load
+from kvstore.cli.benchmark.workloads import KEY_PREFIX, WORKLOADS, Kind, Plan
 from tests.cli.conftest import Kvctl
 
 SHORT = ("--duration", "1", "--warmup", "0.05", "--clients", "8", "--keys", "300", "--value-size", "20")

@@ -18,11 +18,11 @@ import orjson
 import pytest
 
 from kvstore.base.errors import KVError, Overloaded, Timeout, TooLarge
-from kvstore.cli import bulk
-from kvstore.cli.bulk import Import, Reader, put_all
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.records import encode_line
+from kvstore.cli.transfer import bulk
+from kvstore.cli.transfer.bulk import Import, Reader, put_all
 from kvstore.client import SyncClient
 from kvstore.operations import Item
 from tests.cli.conftest import ClusterThread, Kvctl

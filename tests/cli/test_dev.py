@@ -20,9 +20,9 @@ from pathlib import Path
 import psutil  # type: ignore[import-untyped]
 import pytest
 
-from kvstore.base.child_process import environment
-from kvstore.cli import dev_processes
-from kvstore.cli.dev_processes import describe_exit, plan_nodes, temporary_data
+from kvstore.cli.server import dev_processes
+from kvstore.cli.server.dev_processes import describe_exit, plan_nodes, temporary_data
+from kvstore.system.child_process import environment
 from kvstore.testing.ports import PORTS
 
 WAIT_SECONDS = 60.0

@@ -16,11 +16,11 @@ import pytest
 from rich.console import Console
 
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
-from kvstore.cli.doctor import diagnose
-from kvstore.cli.evidence import BAD, REMARK, WARNING, Evidence
-from kvstore.cli.explain import Explained, histograms, lines_of
-from kvstore.cli.observed import Observed, Trouble
-from kvstore.cli.top import picture
+from kvstore.cli.diagnosis.doctor import diagnose
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence
+from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
+from kvstore.cli.diagnosis.observed import Observed, Trouble
+from kvstore.cli.diagnosis.top import picture
 from tests.api.sample_cluster import SampleCluster, SampleRouter, busy
 from tests.cli.conftest import ClusterThread, Kvctl
 

@@ -8,8 +8,8 @@ import yaml
 
 from kvstore.admin.health import SAMPLE_SECONDS, Health
 from kvstore.base.metrics import Metrics
-from kvstore.cli.doctor import diagnose, summary
-from kvstore.cli.evidence import BAD, REMARK, WARNING, Skipped
+from kvstore.cli.diagnosis.doctor import diagnose, summary
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.test_doctor import checks, evidence
 from tests.cli.test_heavy_keyspaces import THROTTLED, row

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
 from kvstore.api.dashboard.keyspace_load import HEAVIEST_MAX, heaviest
-from kvstore.cli.doctor import WARNING, diagnose
+from kvstore.cli.diagnosis.doctor import WARNING, diagnose
 from tests.api.sample_cluster import SampleCluster, busy
 from tests.cli.test_doctor import checks, evidence, observe, shown
 

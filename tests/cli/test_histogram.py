@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cli.histogram import BUCKETS, VALUE_MAX, Histogram, bucket_of, lower
+from kvstore.cli.benchmark.histogram import BUCKETS, VALUE_MAX, Histogram, bucket_of, lower
 
 VALUES = st.one_of(st.integers(0, 2_000), st.integers(0, VALUE_MAX))
 

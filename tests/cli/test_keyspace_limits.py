@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from kvstore.cli.keyspaces import parse_size
+from kvstore.cli.admin.keyspaces import parse_size
 from tests.cli.conftest import ClusterThread, Kvctl
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import orjson
 import pytest
 
-from kvstore.cli import logs
+from kvstore.cli.server import logs
 
 
 class Sink:

@@ -1,6 +1,6 @@
 """What `kvctl top`, `doctor` and `explain` derive from the event feed."""
 
-from kvstore.cli.observed import Trouble
+from kvstore.cli.diagnosis.observed import Trouble
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.test_doctor import observe
 

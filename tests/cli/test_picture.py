@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.cli.picture import NodeView, changes, node_view, shard_views
+from kvstore.cli.cluster_status import NodeView, changes, node_view, shard_views
 
 
 def node(name: str, *replicas: tuple[int, str, int]) -> NodeView:

@@ -103,7 +103,7 @@ def test_what_blocks_a_drain_is_told() -> None:
         "moving": 1, "blocked": [{"shard": 7, "reason": "no node can take its replica: n4: it is down"}],
         "seconds_left": 61.0,
     }  # fmt: skip
-    from kvstore.cli.placement import _progress_text
+    from kvstore.cli.admin.placement import _progress_text
 
     assert _progress_text(progress) == (
         "0 leaderships and 3 replicas (1.5 KiB) left, 1 moving, about 1m 1s excluding blocked shards\n"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cli.data import KEY
+from kvstore.cli.keys.data import KEY
 from kvstore.cli.records import BadLine, decode_line, encode_line, field, readable, shortened, typed
 from kvstore.cli.shard_routes import field_bytes
 

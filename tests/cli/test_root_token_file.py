@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused
-from kvstore.cli.root_token_file import read_root_tokens
-from kvstore.cli.settings import resolve
+from kvstore.cli.server.root_token_file import read_root_tokens
+from kvstore.cli.server.settings import resolve
 from kvstore.testing.process_cluster import ProcessCluster
 from tests.service.secured import bearer, token
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.cli.secret_file import read_secrets, with_bom_variants
-from kvstore.cli.settings import read_file
+from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.server.settings import read_file
 
 SECRET = b"//ab0123456789abcdef"
 COMMENT = b"# rotated every spring"

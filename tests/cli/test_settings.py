@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.base.config import NodeConfig, ReadMode
 from kvstore.base.errors import StartRefused
-from kvstore.cli.settings import SETTINGS, ServeSettings, resolve
+from kvstore.cli.server.settings import SETTINGS, ServeSettings, resolve
 
 BASE = {"name": "n1", "data": "/d"}
 

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
-from kvstore.cli.tokens import parse_duration, parse_grant
+from kvstore.cli.admin.tokens import parse_duration, parse_grant
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

@@ -9,8 +9,8 @@ from collections import Counter
 
 import pytest
 
-from kvstore.cli import zipf
-from kvstore.cli.workloads import KEY_PREFIX, SCAN_KEYS_MAX, WORKLOADS, Kind, Operation, Plan, key_of
+from kvstore.cli.benchmark import zipf
+from kvstore.cli.benchmark.workloads import KEY_PREFIX, SCAN_KEYS_MAX, WORKLOADS, Kind, Operation, Plan, key_of
 
 DRAWS = 100_000
 

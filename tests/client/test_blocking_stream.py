@@ -10,9 +10,9 @@ from time import monotonic
 
 import pytest
 
-from kvstore.base.framing import CLOSE, HEAD, MESSAGE, PING, PONG, framed
 from kvstore.client import ConnectionLost, blocking_stream
 from kvstore.client.blocking_stream import BlockingStream, Unresponsive
+from kvstore.wire.framing import CLOSE, HEAD, MESSAGE, PING, PONG, framed
 from kvstore.wire.stream import Gets, Ping, Pong, Results, encode
 
 REQUEST, REPLY = Gets(1, 1, [b"a"]), Results(1, 0, [None])

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.channel import ChannelClosed
 from kvstore.client import Timeout, link, subscription
 from kvstore.client.connection import WebSocketConnection
+from kvstore.wire.channel import ChannelClosed
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Cluster, Peer
 from tests.client.fake_watches import FakeWatches

@@ -22,7 +22,6 @@ import pytest
 import pytest_asyncio
 
 import kvstore.node
-from kvstore.base.certificates import make_ca, make_node
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
@@ -32,6 +31,7 @@ from kvstore.operations import Found
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
+from kvstore.transport.certificates import make_ca, make_node
 from kvstore.transport.tls import NodeTls
 from tests.deploy.prometheus import Prometheus, prometheus_missing, until
 from tests.deploy.test_files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.settings import SETTINGS
+from kvstore.cli.server.settings import SETTINGS
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "kvstore.service"
@@ -35,7 +35,7 @@ def test_its_command_and_what_it_says_of_exit_codes_fit_the_program() -> None:
     flags = set(re.findall(r"--([\w-]+)", command))
     assert flags <= {setting.name for setting in SETTINGS} | {"config"}, flags
     assert command.startswith(f"{PROGRAM} serve ")
-    assert "RestartPreventExitStatus=2" in text  # of cli/serve: refused to start
+    assert "RestartPreventExitStatus=2" in text  # of cli/server/serve: refused to start
     assert "LoadCredential=secret:" in text
     assert "${CREDENTIALS_DIRECTORY}/secret" in command
 

@@ -5,7 +5,7 @@ import os
 import subprocess
 import time
 
-from kvstore.base.child_process import tie_to_parent
+from kvstore.system.child_process import tie_to_parent
 from kvstore.testing import START_SECONDS_MAX, ThreadedCluster
 from kvstore.testing.ports import free_port
 from tests.etcd.clients import GatewayClient, Refused

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.gateway import BODY_BYTES_MAX
+from kvstore.api.etcd.transport.gateway import BODY_BYTES_MAX
 from kvstore.api.etcd.unsupported import REPLACEMENTS
 from kvstore.cli import main
 from kvstore.testing import ThreadedCluster

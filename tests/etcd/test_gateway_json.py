@@ -7,10 +7,11 @@ import random
 import pytest
 from google.protobuf import descriptor_pool, json_format
 
-from kvstore.api.etcd import errors, gateway_json
+from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.gateway_json import VALUES_MAX, Splitter, encode
 from kvstore.api.etcd.rpc import RpcError, Status
+from kvstore.api.etcd.transport import gateway_json
+from kvstore.api.etcd.transport.gateway_json import VALUES_MAX, Splitter, encode
 from kvstore.base.errors import ERRORS, REASONS, NotFound
 from kvstore.base.long_work import finish
 from kvstore.operations import Failure

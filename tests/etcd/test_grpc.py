@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import ngh2
 import pytest
 
-from kvstore.api.etcd import grpc_wire as wire
-from kvstore.api.etcd import http2
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.grpc_server import GrpcServer
 from kvstore.api.etcd.rpc import Method, RpcError, Status
+from kvstore.api.etcd.transport import grpc_wire as wire
+from kvstore.api.etcd.transport import http2
+from kvstore.api.etcd.transport.grpc_server import GrpcServer
 from kvstore.base.limits import KIB, MIB
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.cli import etcd_source
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.transfer import etcd_source
 from tests.cli.conftest import Kvctl
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.servers import EtcdCluster, run_etcd
@@ -104,7 +104,7 @@ def test_errors_name_their_cause(ctl, real_etcd, source, monkeypatch):
     assert "has 4,097 bytes" in ctl.error(*command, exit_code=1)
     source.call("DeleteRange", key=b"x" * 4_097)
     source.call("Put", key=b"x")
-    monkeypatch.setattr("kvstore.cli.etcd_import._batches", lambda keys: [])
+    monkeypatch.setattr("kvstore.cli.transfer.etcd_import._batches", lambda keys: [])
     assert "MISMATCH" in ctl.error(*command, exit_code=1)
     monkeypatch.setenv("KVCTL_ETCD_PASSWORD", "secret")
     assert "leave out --etcd-user" in ctl.error(*command, "--etcd-user", "ann", exit_code=1)

@@ -19,10 +19,10 @@ import uvloop
 
 from kvstore.base.config import EtcdAddress, NodeConfig, split_address
 from kvstore.base.errors import Invalid, StartRefused, Unavailable
-from kvstore.cli.dev_processes import plan_nodes
-from kvstore.cli.dev_view import what_to_try
-from kvstore.cli.serve import serve
-from kvstore.cli.settings import resolve
+from kvstore.cli.server.dev_processes import plan_nodes
+from kvstore.cli.server.dev_view import what_to_try
+from kvstore.cli.server.serve import serve
+from kvstore.cli.server.settings import resolve
 from kvstore.gossip.member import Member
 from kvstore.node import Node
 from kvstore.node.etcd_urls import EtcdUrls, own_urls
@@ -150,7 +150,7 @@ async def test_each_incarnation_of_a_peer_is_asked_for_its_urls_once():
 
 
 def test_the_extra_is_not_imported_unless_used():
-    code = "import sys, kvstore.testing, kvstore.cli.dev; print({'ngh2', 'google.protobuf'} & set(sys.modules))"
+    code = "import sys, kvstore.testing, kvstore.cli.server.dev; print({'ngh2', 'google.protobuf'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code]) == b"set()\n"
 
 

@@ -6,12 +6,13 @@ import random
 
 import pytest
 
-from kvstore.api.etcd import errors, gateway, gateway_json, http2, ordering
-from kvstore.api.etcd import grpc_wire as wire
+from kvstore.api.etcd import errors, ordering
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.rpc import Status
+from kvstore.api.etcd.transport import gateway, gateway_json, http2
+from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.base import long_work
 from kvstore.base.limits import KIB, MIB
 from kvstore.base.shares import Shares

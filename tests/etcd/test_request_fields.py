@@ -8,11 +8,12 @@ import zlib
 import pytest
 from google.protobuf.message import DecodeError
 
-from kvstore.api.etcd import errors, gateway_json, http2, kv_requests
-from kvstore.api.etcd import grpc_wire as wire
+from kvstore.api.etcd import errors, kv_requests
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.request_fields import FIELDS_MAX, FIELDS_PER_STEP, MESSAGES_MAX, count_fields
 from kvstore.api.etcd.rpc import RpcError, Status
+from kvstore.api.etcd.transport import gateway_json, http2
+from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.base.limits import KIB, MIB
 from kvstore.base.long_work import finish
 from tests.etcd.test_gateway_json import KINDS, decode, random_message

@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from kvstore.api.etcd import messages as pb
-from kvstore.base.certificates import make_ca, make_client, make_node
 from kvstore.base.config import Phase
-from kvstore.base.private_files import create_private
 from kvstore.service.authorizer import Authorizer
+from kvstore.system.private_files import create_private
 from kvstore.testing import ThreadedCluster
+from kvstore.transport.certificates import make_ca, make_client, make_node
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import all_methods, eventually, fetch
 

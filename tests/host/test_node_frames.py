@@ -12,7 +12,7 @@ from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, MIB, STREAM_PROTOCOL
 from kvstore.host.gauges import add_host_gauges
-from kvstore.host.read_gets import WAITING_KEYS_MAX
+from kvstore.host.reads.gets import WAITING_KEYS_MAX
 from kvstore.operations import Batch, Cas, Delete, Found, Incr, Put
 from kvstore.wire.stream import HANDED_BACK, Gets, Hello, Writes, Written, decode_replies, encode
 from tests.host.test_shared_rounds import questions

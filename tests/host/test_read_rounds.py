@@ -15,8 +15,8 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
 from kvstore.host.liveness import Liveness
-from kvstore.host.read_rounds import ASK_ALL_MS, ReadRounds
-from kvstore.host.shared_rounds import ALL_GROUPS
+from kvstore.host.reads.rounds import ASK_ALL_MS, ReadRounds
+from kvstore.host.reads.shared_rounds import ALL_GROUPS
 from kvstore.operations import Found
 from kvstore.replica.read_queue import Reads
 from kvstore.replica.replica import Replica

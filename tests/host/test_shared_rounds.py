@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.host.shared_rounds import ALL_GROUPS
+from kvstore.host.reads.shared_rounds import ALL_GROUPS
 from kvstore.transport.protocol import GroupMessage
 from kvstore.wire.stream import Refused, Results
 from raft import MessageType

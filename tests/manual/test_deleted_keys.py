@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from docs.manual.assemble import ROOT
-from kvstore.base.certificates import make_ca, make_node
 from kvstore.testing import ThreadedCluster
+from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.test_readme import surroundings
 
 TOKEN = "root-token-for-tests"

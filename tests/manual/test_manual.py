@@ -19,7 +19,7 @@ from kvstore.api.rest.openapi import openapi_document
 from kvstore.base.errors import Code
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl
-from kvstore.cli.settings import SETTINGS
+from kvstore.cli.server.settings import SETTINGS
 from kvstore.meta.settings import NAMES
 
 DOCS = ROOT / "docs"

@@ -15,7 +15,7 @@ from docs.manual.commands import commands
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl, kvstore
-from kvstore.cli.settings import resolve
+from kvstore.cli.server.settings import resolve
 from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

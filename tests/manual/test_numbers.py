@@ -16,8 +16,8 @@ from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
 from kvstore.backup.directory import RESUME_MS_MAX
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
-from kvstore.cli.backup import NICENESS, RATE_MIB
-from kvstore.cli.settings import SETTINGS
+from kvstore.cli.backups.backup import NICENESS, RATE_MIB
+from kvstore.cli.server.settings import SETTINGS
 from kvstore.host.backup import OPEN_MAX
 from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST
 

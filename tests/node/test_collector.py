@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.base import collector
-from kvstore.base.collector import FULL_PART, FULL_SECONDS, Collector
 from kvstore.base.metrics import Metrics
+from kvstore.system import collector
+from kvstore.system.collector import FULL_PART, FULL_SECONDS, Collector
 from raft import Entry, Message, MessageType
 from tests.replica.test_requests import write_request
 

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from kvstore.base.config import NodeConfig
-from kvstore.cli import observed
+from kvstore.cli.diagnosis import observed
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest
 from kvstore.client import Client

@@ -14,7 +14,7 @@ from kvstore.base.cluster_secrets import effective_secrets, signing_secret
 from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused, Unauthenticated
 from kvstore.base.versions import ClusterVersion
-from kvstore.cli.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.gossip.endpoint import UdpEndpoint
 from kvstore.testing import LocalCluster
 from kvstore.transport.hello import HelloError, check_proof, prove

@@ -7,7 +7,7 @@ import msgspec
 import orjson
 import pytest
 
-from kvstore.cli.doctor import diagnose
+from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.meta.policy import Credential, Tenant, read_policy
 from kvstore.operations.leases import home_key
 from kvstore.recovery.carry_out import carry_out

@@ -80,7 +80,7 @@ async def test_revocation_ends_everything_that_is_open(monkeypatch):
 
 
 async def test_revocation_applies_to_the_next_frame_and_to_a_delayed_body(monkeypatch):
-    monkeypatch.setattr("kvstore.api.identity.RECHECK_SECONDS", 3_600)
+    monkeypatch.setattr("kvstore.api.http.identity.RECHECK_SECONDS", 3_600)
     async with secured() as api, api.stream("writer") as socket:
 
         async def slow_body():

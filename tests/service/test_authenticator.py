@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.api.identity import identify
+from kvstore.api.http.identity import identify
 from kvstore.base.cluster_secrets import NO_SECRET, effective_secrets
 from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused, Unauthenticated, Unavailable

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from click.testing import CliRunner
 
-from kvstore.base.certificates import make_ca, make_client
 from kvstore.base.errors import StartRefused
 from kvstore.cli.main import kvctl, kvstore
+from kvstore.transport.certificates import make_ca, make_client
 from kvstore.transport.tls import NodeTls
 
 

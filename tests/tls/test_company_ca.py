@@ -8,8 +8,8 @@ import aiohttp
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.cli.dev_security import DevSecurity
-from kvstore.cli.etcd_options import EtcdOptions
+from kvstore.cli.server.dev_security import DevSecurity
+from kvstore.cli.transfer.etcd_options import EtcdOptions
 from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
 from kvstore.testing import LocalCluster

@@ -12,12 +12,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from kvstore.api.connection import BoundedHandler, Connection
-from kvstore.base.certificates import make_ca, make_node
+from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
 from kvstore.client import Client
 from kvstore.testing import LocalCluster
+from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.test_dev import dev
 from tests.tls.conftest import until
 

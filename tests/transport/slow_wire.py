@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.base.limits import MIB
-from kvstore.base.plain_channel import PlainChannel
+from kvstore.wire.plain_channel import PlainChannel
 
 TICK_SECONDS = 0.05
 

@@ -14,13 +14,13 @@ import aiohttp
 import pytest
 from aiohttp import WSCloseCode, WSMsgType
 
-from kvstore.base.channel import WebSocketChannel
 from kvstore.base.limits import KIB, MIB, PEER_MESSAGE_BYTES_MAX
-from kvstore.base.plain_channel import PlainChannel
 from kvstore.testing.ports import free_port
 from kvstore.transport.frames import PART_BYTES_MAX, WEBSOCKET_BYTES_MAX, encode
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_dialer
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.channel import WebSocketChannel
+from kvstore.wire.plain_channel import PlainChannel
 from tests.transport.proxy import Proxy
 from tests.transport.rig import (
     CLUSTER,

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from kvstore.base.channel import ChannelClosed
-from kvstore.base.framing import CLOSE, HEAD, MESSAGE, PING, PONG, framed
-from kvstore.base.plain_channel import UNREAD_BYTES_MAX, PlainChannel
+from kvstore.wire.channel import ChannelClosed
+from kvstore.wire.framing import CLOSE, HEAD, MESSAGE, PING, PONG, framed
+from kvstore.wire.plain_channel import UNREAD_BYTES_MAX, PlainChannel
 
 LIMIT = 300
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from jepsen.sim.loop import simulated
-from kvstore.base import channel
-from kvstore.base.progress import GRACE_SECONDS
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.settings import CONNECTION_SILENT_SECONDS, TransportSettings
+from kvstore.wire import channel
+from kvstore.wire.progress import GRACE_SECONDS
 from tests.transport.rig import FAST, Node, Recorder, append, connect, stop_all
 from tests.transport.slow_wire import slow_pair
 

@@ -14,7 +14,7 @@ from kvstore.api.etcd.auth import Auth
 from kvstore.api.etcd.directory import Directory
 from kvstore.api.etcd.maintenance import Maintenance
 from kvstore.api.etcd.rpc import Call, Method
-from kvstore.api.identity import identify
+from kvstore.api.http.identity import identify
 from kvstore.base.errors import KVError
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.availability import Availability

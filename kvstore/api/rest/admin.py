@@ -16,10 +16,10 @@ import msgspec
 from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
-from kvstore.api.identity import AUTHENTICATOR, caller_of
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document, route_json
+from kvstore.api.http.identity import AUTHENTICATOR, caller_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
-from kvstore.api.rest.body import BodyReader, decode_json
-from kvstore.api.rest.encoding import document, route_json
 from kvstore.base.errors import Invalid, NotFound, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics

@@ -19,15 +19,15 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
+from kvstore.api.http.body import BodyReader, decode_body
+from kvstore.api.http.encoding import bytes_field, document
+from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import INT64_MAX, decode_name, integer_in, query_of, segment_of, timeout_of
 from kvstore.api.rest.backup_deadline import TOO_SLOW, progress_deadline
 from kvstore.api.rest.backup_leases import plan_leases, restore_leases
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
-from kvstore.api.rest.body import BodyReader, decode_body
 from kvstore.api.rest.call import single
-from kvstore.api.rest.encoding import bytes_field, document
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.backup.frames import (
     Kind,

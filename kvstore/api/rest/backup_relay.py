@@ -15,7 +15,7 @@ from urllib.parse import quote, quote_from_bytes
 import aiohttp
 from aiohttp import web
 
-from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
+from kvstore.api.http.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.backup_deadline import progress_deadline
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.base.errors import Compacted, ShareExceeded, Unavailable

@@ -11,11 +11,11 @@ from functools import partial
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, CountedObject, decode_document
+from kvstore.api.http.encoding import Format, document, format_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of, ttl_ms_of
-from kvstore.api.rest.body import BodyReader, CountedObject, decode_document
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions, with_ttl
-from kvstore.api.rest.encoding import Format, document, format_of
 from kvstore.api.rest.fence import fence_in
 from kvstore.api.rest.kv import mismatch
 from kvstore.api.rest.txn_document import result_document

@@ -6,10 +6,10 @@ import asyncio
 
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
+from kvstore.api.http.identity import caller_of
+from kvstore.api.http.problems import raise_failure
 from kvstore.api.rest.arguments import Session
 from kvstore.api.rest.fence import Fence, fenced, unfenced
-from kvstore.api.rest.problems import raise_failure
 from kvstore.base.errors import Timeout
 from kvstore.operations import Batch, BatchDone, Failure, LeasedPut, Mismatch, Mutation, Put, ReadOperation, Result
 from kvstore.service.commit.batches import as_txn, batch_result

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import query_of
-from kvstore.api.rest.encoding import document
 from kvstore.service.protocol import Admin
 
 

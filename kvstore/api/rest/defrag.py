@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
-from kvstore.api.rest.encoding import document
 from kvstore.service.protocol import Admin
 
 

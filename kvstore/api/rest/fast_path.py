@@ -19,11 +19,11 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from kvstore.api.browser_guard import GUARD_HEADERS, BrowserGuard
-from kvstore.api.identity import identify
-from kvstore.api.in_flight import InFlight
+from kvstore.api.http.browser_guard import GUARD_HEADERS, BrowserGuard
+from kvstore.api.http.identity import identify
+from kvstore.api.http.in_flight import InFlight
+from kvstore.api.http.request_scanner import ScannedRequest
 from kvstore.api.middleware import Fatal, problem_for
-from kvstore.api.request_scanner import ScannedRequest
 from kvstore.api.rest.arguments import (
     IDEMPOTENCY_HEADER,
     ISSUED_AT_HEADER,

@@ -7,9 +7,9 @@ from typing import Any
 
 from aiohttp import web
 
+from kvstore.api.http.encoding import Format, document, format_of, found_json, found_msgpack
 from kvstore.api.rest.arguments import INT64_MAX, address_of, integer_in, query_of, timeout_of
 from kvstore.api.rest.call import Call
-from kvstore.api.rest.encoding import Format, document, format_of, found_json, found_msgpack
 from kvstore.base.limits import Limits
 from kvstore.operations import Change, HistoryPage, KeyHistory
 from kvstore.service.protocol import DataService

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import INT64_MAX, address_of, integer_in, query_of, session_of, timeout_of, ttl_in
-from kvstore.api.rest.body import BodyReader
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Conflict
 from kvstore.base.limits import Limits
 from kvstore.operations import Found, Incr, Mismatch

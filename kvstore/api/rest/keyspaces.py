@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from kvstore.api.identity import principal_of
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document
+from kvstore.api.http.identity import principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
-from kvstore.api.rest.body import BodyReader, decode_json
-from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, Kind

@@ -10,6 +10,17 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, send_continue
+from kvstore.api.http.encoding import (
+    VALUE_FORMATS,
+    Format,
+    bytes_field,
+    document,
+    encode_msgpack,
+    format_of,
+    found_json,
+    found_msgpack,
+)
 from kvstore.api.rest.arguments import (
     INT64_MAX,
     Session,
@@ -21,7 +32,6 @@ from kvstore.api.rest.arguments import (
     timeout_of,
     ttl_in,
 )
-from kvstore.api.rest.body import BodyReader, send_continue
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import (
     CONDITION_PARAMETERS,
@@ -30,16 +40,6 @@ from kvstore.api.rest.conditions import (
     expected_of,
     not_modified,
     with_ttl,
-)
-from kvstore.api.rest.encoding import (
-    VALUE_FORMATS,
-    Format,
-    bytes_field,
-    document,
-    encode_msgpack,
-    format_of,
-    found_json,
-    found_msgpack,
 )
 from kvstore.api.rest.fence import Fence, fence_in
 from kvstore.api.rest.snapshot_argument import snapshot_in

@@ -11,7 +11,9 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
+from kvstore.api.http.body import BodyReader
+from kvstore.api.http.encoding import Format, bytes_field, document, format_of
+from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
     INT64_MAX,
     NO_SESSION,
@@ -27,10 +29,8 @@ from kvstore.api.rest.arguments import (
     timeout_of,
     ttl_in,
 )
-from kvstore.api.rest.body import BodyReader
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.encoding import Format, bytes_field, document, format_of
 from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Overloaded, Timeout
 from kvstore.base.limits import SESSION_BYTES, Limits
 from kvstore.operations import GetTtl

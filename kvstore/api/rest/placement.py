@@ -7,9 +7,9 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, query_of, segment_of
-from kvstore.api.rest.body import BodyReader, decode_json
-from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KIB
 from kvstore.service.protocol import Placement

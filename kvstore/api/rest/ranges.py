@@ -13,7 +13,8 @@ from functools import partial
 
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
+from kvstore.api.http.encoding import Format, document, format_of, item_json, item_msgpack
+from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
     Session,
     decode_name,
@@ -28,7 +29,6 @@ from kvstore.api.rest.arguments import (
 from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, prefix_end, rest_of, resume
-from kvstore.api.rest.encoding import Format, document, format_of, item_json, item_msgpack
 from kvstore.api.rest.snapshot_argument import snapshot_in
 from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits

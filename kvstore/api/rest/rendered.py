@@ -13,8 +13,8 @@ from typing import NamedTuple
 from aiohttp import web
 from aiohttp.http import SERVER_SOFTWARE
 
-from kvstore.api.browser_guard import RESPONSE_HEADERS
-from kvstore.api.rest.problems import ProblemResponse, problem, problem_of
+from kvstore.api.http.browser_guard import RESPONSE_HEADERS
+from kvstore.api.http.problems import ProblemResponse, problem, problem_of
 from kvstore.base.errors import CODES, Code
 from kvstore.operations import Found
 from kvstore.router.attempts import error_of

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of, ttl_in
-from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.call import Call
-from kvstore.api.rest.encoding import document
 from kvstore.api.rest.ranges import span_of
 from kvstore.base.limits import Limits
 from kvstore.operations.snapshots import (

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from kvstore.api.rest.encoding import bytes_field, found_json
-from kvstore.api.rest.problems import ProblemResponse, problem_of
+from kvstore.api.http.encoding import bytes_field, found_json
+from kvstore.api.http.problems import ProblemResponse, problem_of
 from kvstore.base.errors import CODES, KVError, Retry
 from kvstore.base.limits import KIB
 from kvstore.wire.events import Event

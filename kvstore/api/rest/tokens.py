@@ -7,9 +7,9 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
-from kvstore.api.rest.body import BodyReader, decode_json
-from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
 from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation

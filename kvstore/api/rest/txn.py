@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from kvstore.api.http.body import BodyReader, decode_document
+from kvstore.api.http.encoding import Format, document, format_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of
-from kvstore.api.rest.body import BodyReader, decode_document
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.encoding import Format, document, format_of
 from kvstore.api.rest.fence import fence_in, fenced, unfenced
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, OBJECTS_MAX, PACKED_DOCUMENT, done_document, txn_of
 from kvstore.base.limits import Limits

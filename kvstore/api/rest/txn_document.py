@@ -11,10 +11,10 @@ from typing import Any, Generic, Literal, TypeVar, get_args
 import msgspec
 
 from kvstore import operations as ops
+from kvstore.api.http.body import CountedObject
+from kvstore.api.http.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.api.rest.arguments import INT64_MAX, ttl_ms_of
-from kvstore.api.rest.body import CountedObject
 from kvstore.api.rest.cursors import prefix_end
-from kvstore.api.rest.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
 from kvstore.base.long_work import Steps

@@ -15,14 +15,14 @@ from functools import partial
 import msgspec
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
-from kvstore.api.open_files import budget_for, open_files_limit
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.identity import caller_of
+from kvstore.api.http.open_files import budget_for, open_files_limit
+from kvstore.api.http.sockets import reset
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
-from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import span_of
 from kvstore.api.rest.sse import KEEPALIVE, WatchEncoder, event_stream
-from kvstore.api.sockets import reset
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import Slices

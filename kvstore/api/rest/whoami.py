@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from kvstore.api.identity import AUTHENTICATOR, principal_of
+from kvstore.api.http.encoding import bytes_field, document
+from kvstore.api.http.identity import AUTHENTICATOR, principal_of
 from kvstore.api.rest.arguments import query_of
-from kvstore.api.rest.encoding import bytes_field, document
 
 
 async def whoami(request: web.Request) -> web.Response:

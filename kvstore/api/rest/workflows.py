@@ -10,7 +10,9 @@ from typing import TypeVar, cast
 
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
+from kvstore.api.http.body import BodyReader, decode_document
+from kvstore.api.http.encoding import document
+from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
     IDEMPOTENCY_HEADER,
     decode_name,
@@ -22,9 +24,7 @@ from kvstore.api.rest.arguments import (
     session_of,
     timeout_of,
 )
-from kvstore.api.rest.body import BodyReader, decode_document
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.encoding import document
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document
 from kvstore.api.rest.run_store import RunStore

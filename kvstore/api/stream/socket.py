@@ -17,18 +17,18 @@ from collections.abc import Callable, Mapping
 
 from aiohttp import web
 
-from kvstore.api.identity import caller_of, watch_access
-from kvstore.api.refusal_pace import RefusalPace
-from kvstore.api.sockets import waiting_bytes
+from kvstore.api.http.identity import caller_of, watch_access
+from kvstore.api.http.refusal_pace import RefusalPace
+from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
-from kvstore.base.channel import Channel, ChannelClosed, TextMessage
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
 from kvstore.transport.upgrade import GONE_STATUS, accept_channel
+from kvstore.wire.channel import Channel, ChannelClosed, TextMessage
 
 logger = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from kvstore.base.errors import KVError, Retry, Unavailable
 from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
-from kvstore.base.progress import transfer_seconds_max
 from kvstore.router.forward import while_moving
+from kvstore.wire.progress import transfer_seconds_max
 
 RETRY_SECONDS = 0.05
 SILENCE_SECONDS = 4.0  # a watch ends when one of its shards has not answered for this long

@@ -9,8 +9,8 @@ import os
 from pathlib import Path
 
 from kvstore.base.limits import KIB
-from kvstore.base.private_files import FILE_MODE
 from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_path
+from kvstore.system.private_files import FILE_MODE
 
 _PREFIX = "journal-"
 _PAGE_BYTES = 4 * KIB

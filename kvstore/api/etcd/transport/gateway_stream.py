@@ -1,0 +1,100 @@
+"""A streaming RPC over HTTP: JSON objects in the request body, and one line per response.
+
+Invariant: each response is one HTTP chunk, because some clients parse chunks rather than lines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Iterator
+
+from aiohttp import web
+
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.composed import Composed
+from kvstore.api.etcd.rpc import Call, Message, Method
+from kvstore.api.etcd.transport import gateway_json
+from kvstore.base.limits import KIB
+from kvstore.base.long_work import Slices
+
+SMALL_REQUEST_BYTES_MAX = 64 * KIB  # for requests that hold no value
+QUEUE_BYTES = 256 * KIB
+READ_BYTES = 8 * KIB
+
+
+def encode_response(method: Method, response: Message) -> Iterator[bytes]:
+    """A handler may have serialized the response already."""
+    if isinstance(response, bytes):
+        response = getattr(pb, method.request.DESCRIPTOR.name.replace("Request", "Response")).FromString(response)
+    return gateway_json.encode(response)
+
+
+class JsonStream:
+    """Implements `rpc.Stream`. The response starts with the first message, so an earlier error can set its status."""
+
+    def __init__(self, method: Method, call: Call, request: web.Request, response: web.StreamResponse) -> None:
+        self._method = method
+        self._call = call
+        self._request = request
+        self._response = response
+        self._splitter = gateway_json.Splitter(SMALL_REQUEST_BYTES_MAX)
+        self._queue: deque[tuple[bytes | Composed, int]] = deque()  # with their sizes
+        self._queued_bytes = 0
+        self._changed = asyncio.Event()
+        self._written = asyncio.Event()
+
+    async def receive(self) -> Message | None:
+        await asyncio.sleep(0)  # a body full of requests must not monopolize the event loop
+        slices = self._call.slices()
+        while (document := self._splitter.take()) is None:
+            if not (data := await self._request.content.read(READ_BYTES)):
+                self._splitter.finish()
+                return None
+            if not gateway_json.is_cheap(data):
+                await slices.next()
+            self._splitter.feed(data)
+        return await self._call.slices().run(gateway_json.decode(self._method.request, document))
+
+    def send(self, response: Message) -> None:
+        data = response if isinstance(response, bytes | Composed) else response.SerializeToString()
+        size = len(data) if isinstance(data, bytes) else data.size()
+        self._queue.append((data, size))
+        self._queued_bytes += size
+        self._changed.set()
+
+    def has_room(self) -> bool:
+        return self._queued_bytes < QUEUE_BYTES
+
+    async def drain(self) -> None:
+        while not self.has_room():
+            self._written.clear()
+            await self._written.wait()
+
+    async def serve(self, handler: Awaitable[None]) -> None:
+        """Write everything that the handler sends, and then raise its error, if any."""
+        task = asyncio.ensure_future(handler)
+        task.add_done_callback(lambda _: self._changed.set())
+        slices = self._call.slices()
+        try:
+            while self._queue or not task.done():
+                if self._queue:
+                    await self._write(*self._queue.popleft(), slices)
+                else:
+                    self._changed.clear()
+                    await self._changed.wait()
+                    slices = self._call.slices()
+            task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _write(self, data: bytes | Composed, size: int, slices: Slices) -> None:
+        await self._response.prepare(self._request)
+        line = [b'{"result":']
+        for piece in encode_response(self._method, data):
+            line.append(piece)
+            await slices.pause()
+        await self._response.write(b"".join((*line, b"}\n")))
+        self._queued_bytes -= size
+        self._written.set()

@@ -1,0 +1,535 @@
+"""HTTP/2 server connections, with flow control, timeouts and memory limits. Only this module imports ngh2.
+
+Invariant: the streams, request bytes and unsent response bytes of a connection are charged to it. Over
+           CONNECTION_BYTES_MAX it gets no new work; over NODE_BYTES_MAX in total, the largest connection is closed.
+Invariant: a connection whose client does not read is not read either, so control frames cannot pile up.
+Invariant: a connection handles a bounded number of frames per loop iteration, so a flood cannot delay Raft.
+Invariant: output beyond one write per loop iteration waits for the turn of the keyspace that the connection uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Protocol, cast
+
+import ngh2
+from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, StreamClosed
+
+from kvstore.api.etcd.transport.authority import PREFACE, AuthorityFilter
+from kvstore.api.http.connection_slots import SlotHolder
+from kvstore.api.http.sockets import reset, waiting_bytes
+from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
+from kvstore.base.long_work import Slices
+from kvstore.base.metrics import Metrics
+from kvstore.transport.quiet_log import QuietLog
+
+logger = logging.getLogger(__name__)
+
+STREAMS_MAX = 4_096
+HEADER_BYTES_MAX = 16 * KIB
+CONNECTION_BYTES_MAX = 128 * MIB
+NODE_BYTES_MAX = 384 * MIB
+STREAM_BYTES = 8 * KIB  # charged for a stream's own objects
+SEND_QUEUE_BYTES = 256 * KIB  # a stream has room below this
+UPLOADS_MAX = 16  # requests per connection that may exceed the initial window at once
+STALL_SECONDS = 30.0
+IDLE_SECONDS = 300.0
+CHECK_SECONDS = 5.0
+DEADLINE_STEP_SECONDS = 0.02  # between two scans for expired deadlines
+EVENTS_PER_TURN = 1_024
+
+_READ_BYTES = 16 * KIB  # bounds what compressed headers can expand to in one step
+_WRITE_BYTES = 256 * KIB
+_OVERTAKING_BYTES = 32 * KIB  # written out of turn, for control frames and the small responses of other streams
+_UPLOAD_WINDOW = 4 * MIB
+_CONNECTION_WINDOW = 1_024 * MIB  # never the limit, so a blocked stream does not block the others
+_SETTINGS = {
+    Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
+    Setting.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
+    Setting.NO_RFC7540_PRIORITIES: 1,
+}
+_INTERLEAVED = ngh2.Priority(incremental=True)  # needs that last setting
+_SEQUENTIAL_BYTES = 64 * KIB  # by default, a stream's queued output goes before all that of later streams
+_EMPTY_SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+_CONFIGURATION = ngh2.Configuration(
+    auto_window_update=False,
+    max_inbound_header_list_size=HEADER_BYTES_MAX,
+    max_inbound_header_count=100,
+    stream_reset_rate_limit=(2 * STREAMS_MAX, 2_000),  # gRPC clients cancel calls with resets
+)
+
+Headers = Sequence[tuple[bytes, bytes]]
+
+
+class Turns(Protocol):
+    def slices(self) -> Slices: ...
+
+
+def _is_valid_request(headers_frame: bytes) -> bool:
+    trial = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+    trial.initiate_connection()
+    try:
+        trial.receive_data(PREFACE + _EMPTY_SETTINGS + headers_frame)
+    except NGH2Error:
+        return False
+    return any(type(event) is RequestReceived for event in trial.events())
+
+
+class Http2Pool:
+    """The HTTP/2 connections of a node, and the bytes charged to them."""
+
+    def __init__(self, metrics: Metrics, release: Callable[[SlotHolder], None]) -> None:
+        self.metrics = metrics
+        self.release = release
+        self.connections: dict[Http2Connection, int] = {}
+        self.bytes = 0
+        self.warnings = QuietLog(logger)
+        metrics.add_gauge("kvstore_etcd_open", self._counts)
+        metrics.add_gauge("kvstore_etcd_buffer_bytes", lambda: {"": self.bytes})
+
+    def _counts(self) -> dict[str, float]:
+        return {"connections": len(self.connections), "streams": sum(len(one.exchanges) for one in self.connections)}
+
+    async def drain(self, seconds: float) -> None:
+        for connection in self.connections:
+            connection.shut_down()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while any(one.is_busy() for one in self.connections):  # noqa: ASYNC110
+                    await asyncio.sleep(0.005)
+
+    async def close(self) -> None:
+        for connection in self.connections:
+            connection.abort()
+        while self.connections:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+
+    def record(self, connection: Http2Connection, total: int) -> None:
+        self.bytes += total - self.connections[connection]
+        self.connections[connection] = total
+
+    def enforce(self) -> None:
+        while self.bytes > NODE_BYTES_MAX:
+            max(self.connections, key=self.connections.__getitem__).disconnect("the node's buffers are full")
+
+
+class Exchange:
+    """One stream. Subclasses implement the `on_` methods; this class discards its input."""
+
+    deadline = inf
+    held = STREAM_BYTES
+    unacknowledged = 0
+    sent = 0
+    received_all = False
+    finished = False  # nothing more can be sent
+    closed = False  # its bytes have been released
+    incomplete = False  # the client owes the rest of a message
+    progress = (0, 0)  # at the last check
+    progress_at = 0.0
+
+    def __init__(self, connection: Http2Connection, stream_id: int) -> None:
+        self.connection = connection
+        self.id = stream_id
+        connection.exchanges[stream_id] = self
+        connection.held += STREAM_BYTES
+
+    def hold(self, size: int) -> None:
+        """Charge bytes to the connection until the stream closes. A negative size releases them."""
+        if not self.closed:
+            self.held += size
+            self.connection.held += size
+
+    def on_data(self, data: bytes) -> None:
+        """`received_all` is set before the last call."""
+
+    def on_room(self) -> None:
+        """Follows a `has_room` that returned False."""
+
+    def on_deadline(self) -> None: ...
+
+    def on_shutdown(self) -> None:
+        """The server is stopping."""
+
+    def on_abort(self) -> None:
+        """The stream closed before the response was complete."""
+
+
+class Http2Connection(asyncio.Protocol):
+    transport: asyncio.Transport
+
+    def __init__(
+        self, pool: Http2Pool, slot: SlotHolder, accept: Callable[[Http2Connection, int, dict[bytes, bytes]], Exchange]
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.exchanges: dict[int, Exchange] = {}
+        self.held = 0  # by the exchanges
+        self.slot = slot
+        self.turns: Turns | None = None  # of the latest gRPC call
+        self.decoding = asyncio.Lock()
+        self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
+        self._unsent = 0
+        self._pool = pool
+        self._accept = accept
+        self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self._authority = AuthorityFilter(_is_valid_request)
+        self._input = b""  # deferred, with reading paused
+        self._events = 0  # since the last flush
+        self._reading = True
+        self._flush_due = False
+        self._closed = False
+        self._stalled: tuple[int, float] | None = None  # while the socket is full: undelivered bytes, and since when
+        self._blocked: dict[Exchange, None] = {}  # waiting for room
+        self._unread: dict[Exchange, None] = {}  # answered before the request ended
+        self._uploads: dict[Exchange, None] = {}
+        self._waiting_uploads: dict[Exchange, None] = {}
+        self._used = False  # since the last check
+        self._idle_at = self.loop.time() + HEADER_SECONDS_MAX
+        self._next_deadline = inf
+        self._deadline_timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._pool.connections[self] = 0
+        self._peer = transport.get_extra_info("peername")
+        self._check_timer = self.loop.call_later(CHECK_SECONDS, self._check)
+        self._h2.initiate_connection(_SETTINGS)
+        self._h2.set_local_window_size(_CONNECTION_WINDOW)
+        self._flush_soon()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end()
+        self._check_timer.cancel()
+        del self._pool.connections[self]
+        self._pool.release(self.slot)
+
+    # -- input
+
+    def data_received(self, data: bytes) -> None:
+        if self._closed:
+            return
+        data, self._input = self._input + data, b""
+        self._flush_soon()
+        try:
+            for start in range(0, len(data), _READ_BYTES):
+                if self._events >= EVENTS_PER_TURN or self._stalled is not None:
+                    self._input = data[start:]
+                    if self._reading:
+                        self._reading = False
+                        self.transport.pause_reading()
+                    return
+                piece = data[start : start + _READ_BYTES]
+                self._h2.receive_data(self._authority.feed(piece) if self._authority.active else piece)
+                self._events += 32  # frames that cause no event cost time too
+                self._dispatch()
+                if self._closed:
+                    return
+        except NGH2Error as error:
+            self.disconnect(f"HTTP/2 error: {error}")
+
+    def _dispatch(self) -> None:
+        events, exchanges = self._h2.events(), self.exchanges
+        self._events += len(events)
+        for event in events:
+            if type(event) is DataReceived:
+                self._receive(event.stream_id, event.data, event.end_stream)
+            elif type(event) is RequestReceived:
+                self._used = True
+                self._accept(self, event.stream_id, dict(event.headers))
+                if event.end_stream:
+                    self._receive(event.stream_id, b"", True)
+            elif type(event) is StreamClosed:
+                if (exchange := exchanges.pop(event.stream_id, None)) is not None:
+                    self._forget(exchange)
+            elif type(event) is ngh2.TrailersReceived:
+                self._receive(event.stream_id, b"", True)
+            elif type(event) is ngh2.ConnectionClosed:
+                self._pool.metrics.etcd_connections_dropped += bool(event.error_code)
+                self._close()
+                return
+
+    def _receive(self, stream_id: int, data: bytes, last: bool) -> None:
+        if (exchange := self.exchanges.get(stream_id)) is not None:
+            exchange.unacknowledged += len(data)
+            exchange.received_all = last
+            if not exchange.finished:
+                exchange.on_data(data)
+
+    def acknowledge(self, exchange: Exchange) -> None:
+        """Return the received bytes to the client's flow-control windows."""
+        size, exchange.unacknowledged = exchange.unacknowledged, 0
+        if size and not self._closed:
+            try:
+                self._h2.acknowledge_received_data(size, exchange.id)
+            except NGH2Error:
+                return
+            self._flush_soon()
+
+    def request_window(self, exchange: Exchange) -> None:
+        """Let the client send the rest of a large request, once fewer than UPLOADS_MAX others are open."""
+        if exchange in self._uploads:
+            self.acknowledge(exchange)
+        elif len(self._uploads) >= UPLOADS_MAX:
+            self._waiting_uploads[exchange] = None
+        else:
+            self._uploads[exchange] = None
+            with suppress(NGH2Error):
+                self._h2.set_local_window_size(_UPLOAD_WINDOW, stream_id=exchange.id)
+            self._flush_soon()
+
+    def _forget(self, exchange: Exchange) -> None:
+        if not exchange.finished:
+            exchange.finished = True
+            exchange.on_abort()
+        exchange.closed = True
+        self.held -= exchange.held
+        if exchange.unacknowledged:
+            self.acknowledge(exchange)
+        if self._uploads:
+            self._uploads.pop(exchange, None)
+            self._waiting_uploads.pop(exchange, None)
+            if self._waiting_uploads and len(self._uploads) < UPLOADS_MAX:
+                oldest = next(iter(self._waiting_uploads))
+                del self._waiting_uploads[oldest]
+                self.request_window(oldest)
+
+    # -- output
+
+    def is_full(self) -> bool:
+        """Whether to refuse new work. The node's total is otherwise updated only once per loop iteration."""
+        total = self.held + self._unsent
+        if total < MIB or self._closed:
+            return False
+        self._pool.record(self, total)
+        return total > CONNECTION_BYTES_MAX or self._pool.bytes > NODE_BYTES_MAX
+
+    def unsent(self, exchange: Exchange) -> int:
+        return self._h2.queued_body_size(exchange.id)
+
+    def has_room(self, exchange: Exchange) -> bool:
+        if exchange.finished:
+            return False
+        if self._unsent < SEND_QUEUE_BYTES or (
+            self._unsent < CONNECTION_BYTES_MAX // 4 and self._h2.queued_body_size(exchange.id) < SEND_QUEUE_BYTES
+        ):
+            return True
+        self._blocked[exchange] = None
+        return False
+
+    def send(self, exchange: Exchange, headers: Headers | None, data: bytes, trailers: Headers | None) -> None:
+        """Queue parts of a response. Trailers end it, even empty ones."""
+        if exchange.finished:
+            return
+        h2, stream_id = self._h2, exchange.id
+        try:
+            if headers is not None and not data and trailers is not None:
+                h2.send_response(stream_id, (*headers, *trailers), end_stream=True)
+            else:
+                if headers is not None:
+                    h2.send_response(stream_id, headers)
+                if data:
+                    h2.send_data(stream_id, data)
+                    self._unsent += len(data)
+                    if trailers is None or len(data) > _SEQUENTIAL_BYTES:
+                        self._interleave(exchange, len(data))
+                if trailers:
+                    h2.send_trailers(stream_id, trailers)
+                elif trailers is not None:
+                    h2.end_stream(stream_id)
+        except NGH2Error:  # usually the client has reset the stream, and that event is still to be handled
+            self.reset(exchange)
+        if trailers is not None:
+            exchange.finished = True
+            if not exchange.received_all:
+                self._unread[exchange] = None
+        if not self._flush_due:
+            self._flush_soon()
+
+    def _interleave(self, exchange: Exchange, size: int) -> None:
+        """Let other streams overtake one that has sent much."""
+        if exchange.sent <= _SEQUENTIAL_BYTES < exchange.sent + size:
+            self._h2.set_stream_priority(exchange.id, _INTERLEAVED, ignore_client_signal=True)
+        exchange.sent += size
+
+    def reset(self, exchange: Exchange, code: int = ErrorCode.CANCEL) -> None:
+        with suppress(NGH2Error):
+            self._h2.reset_stream(exchange.id, code)
+        self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        if not self._flush_due:
+            self._flush_due = True
+            self.loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        if self._writer is not None:
+            self._write(_OVERTAKING_BYTES)
+        elif self._write(_WRITE_BYTES):
+            self._writer = self.loop.create_task(self._write_backlog())
+        if self._closed or self.transport.is_closing():
+            return
+        self._events = 0
+        self._unsent = self._h2.queued_body_size()
+        if self._stalled is None and (self._blocked or self._unread or not self._reading):
+            self._resume()
+        if not self._closed:
+            buffered = len(self._input) + self.transport.get_write_buffer_size()
+            self._pool.record(self, self.held + self._unsent + buffered)
+            self._pool.enforce()
+
+    def _write(self, size: int) -> bool:
+        """Write about this many bytes. Return whether more may be ready."""
+        if self._closed or self.transport.is_closing():
+            return False
+        data = b""
+        try:
+            if self._stalled is None and (data := self._h2.data_to_send(size)):
+                self.transport.write(data)
+            self._dispatch()
+        except NGH2Error as error:
+            self.disconnect(f"HTTP/2 error: {error}")
+        return len(data) >= size and not self._closed
+
+    async def _write_backlog(self) -> None:
+        slices = None if self.turns is None else self.turns.slices()
+        try:
+            while True:
+                await (asyncio.sleep(0) if slices is None else slices.next())
+                self._flush_soon()  # updates the charges, and resumes what waited for room
+                while (more := self._write(_WRITE_BYTES)) and slices is not None and not slices.used_up:
+                    pass
+                if not more:
+                    return
+        finally:
+            self._writer = None
+
+    def _resume(self) -> None:
+        """Continue whatever waited for output to leave."""
+        unread, self._unread = self._unread, {}
+        for exchange in unread:
+            if exchange.id in self.exchanges:
+                if self._h2.queued_body_size(exchange.id):
+                    self._unread[exchange] = None
+                else:
+                    self.reset(exchange, ErrorCode.NO_ERROR)  # RFC 9113, section 8.1
+        blocked, self._blocked = self._blocked, {}
+        for exchange in blocked:
+            if self.has_room(exchange):
+                exchange.on_room()
+        if not self._reading:
+            self.data_received(b"")
+            if not self._input and not self._closed:
+                self._reading = True
+                self.transport.resume_reading()
+
+    def pause_writing(self) -> None:
+        self._stalled = (waiting_bytes(self.transport), self.loop.time())
+
+    def resume_writing(self) -> None:
+        self._stalled = None
+        self._flush_soon()
+
+    # -- timeouts
+
+    def set_deadline(self, exchange: Exchange, deadline: float) -> None:
+        """One timer serves the whole connection, so most calls do not touch it."""
+        exchange.deadline = deadline
+        if deadline < self._next_deadline - DEADLINE_STEP_SECONDS:
+            if self._deadline_timer is not None:
+                self._deadline_timer.cancel()
+            now = self.loop.time()
+            self._next_deadline = min(max(deadline, now + DEADLINE_STEP_SECONDS), now + IDLE_SECONDS)
+            self._deadline_timer = self.loop.call_at(self._next_deadline, self._expire)
+
+    def _expire(self) -> None:
+        self._next_deadline, now = inf, self.loop.time()
+        for exchange in self.exchanges.values():
+            if exchange.finished:
+                continue
+            if exchange.deadline <= now:
+                exchange.on_deadline()
+            else:
+                self.set_deadline(exchange, exchange.deadline)
+
+    def _check(self) -> None:
+        if self._closed or self.transport.is_closing():  # the client has not taken the last bytes
+            self.slot.abort()
+            return
+        self._check_timer = self.loop.call_later(CHECK_SECONDS, self._check)
+        now = self.loop.time()
+        if self._stalled is not None:
+            if (waiting := waiting_bytes(self.transport)) < self._stalled[0]:
+                self._stalled = (waiting, now)
+            elif now - self._stalled[1] >= STALL_SECONDS:
+                self.disconnect("the client stopped reading")
+        elif self._used or self.exchanges:
+            self._used, self._idle_at = False, now + IDLE_SECONDS
+            self._reset_stalled_streams(now)
+        elif now >= self._idle_at:
+            self.shut_down()
+
+    def _reset_stalled_streams(self, now: float) -> None:
+        """Reset the streams whose client neither completes its message nor takes the finished response."""
+        for exchange in self.exchanges.values():
+            if exchange.finished or (exchange.incomplete and exchange not in self._waiting_uploads):
+                progress = (exchange.held, self._h2.queued_body_size(exchange.id))
+                if progress != exchange.progress:
+                    exchange.progress, exchange.progress_at = progress, now
+                elif now - exchange.progress_at >= STALL_SECONDS:
+                    self.reset(exchange)
+            else:
+                exchange.progress = (0, 0)
+
+    # -- closing
+
+    def shut_down(self) -> None:
+        """Send GOAWAY, and close once the open streams have ended. Clients retry later streams elsewhere."""
+        if not self._closed:
+            with suppress(NGH2Error):
+                self._h2.send_goaway()
+            for exchange in self.exchanges.values():
+                exchange.on_shutdown()
+            self._flush_soon()
+
+    def is_busy(self) -> bool:
+        return not self._closed or self._stalled is not None
+
+    def abort(self) -> None:
+        self._end()
+        self.slot.abort()  # a TLS transport may be unusable once it is closing
+        if not self.transport.is_closing():
+            self.transport.abort()
+
+    def disconnect(self, reason: str) -> None:
+        self._pool.metrics.etcd_connections_dropped += 1
+        text = f"etcd connection from {self._peer} closed: {reason}"
+        self._pool.warnings.warn("closed", text, now=self.loop.time())
+        self._end()
+        reset(self.transport)
+
+    def _close(self) -> None:
+        if not self.transport.is_closing():
+            with suppress(NGH2Error):
+                self.transport.write(self._h2.data_to_send(_WRITE_BYTES))
+            self.transport.close()
+        self._end()
+
+    def _end(self) -> None:
+        if self._closed:
+            return
+        self._closed = True
+        self._pool.record(self, 0)
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+        if self._writer is not None:
+            self._writer.cancel()
+        for waiting in (self._blocked, self._unread, self._uploads, self._waiting_uploads):
+            waiting.clear()
+        while self.exchanges:
+            self._forget(self.exchanges.popitem()[1])
+        # Release the buffers now: a cancelled handler may keep this object alive.
+        self._input, self._h2 = b"", ngh2.Connection(ngh2.Role.SERVER)

@@ -1,0 +1,276 @@
+"""One incoming connection: an asyncio protocol in front of aiohttp's, which adds the fast path and the timeouts.
+
+    transport -> Connection -> DataPath           a plain single-key request, when nothing else is in flight
+                            -> BoundedHandler     everything else, byte for byte
+
+All reads and writes go through the transport, so it may be a TLS transport.
+
+Invariant: responses leave in request order. The fast path starts only when every earlier request is answered, and
+           input that arrives meanwhile is held back, with reading paused.
+Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, cast
+
+from aiohttp import web
+
+from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
+from kvstore.api.http.problems import problem
+from kvstore.api.http.refusal_pace import RefusalPace
+from kvstore.api.http.request_scanner import RequestScanner
+from kvstore.api.http.sockets import reset, waiting_bytes
+from kvstore.api.rest.fast_path import WANTED_HEADERS, DataPath
+from kvstore.base.config import Phase
+from kvstore.base.errors import CODES, Code
+from kvstore.base.limits import KIB
+from kvstore.base.metrics import Metrics
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
+
+logger = logging.getLogger(__name__)
+
+REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, and a cursor
+OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
+_QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
+_RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
+_NEVER_SECONDS = 10 * 365 * 86_400.0
+
+
+@dataclass(slots=True, kw_only=True)
+class ServerState:
+    """What the connections of one server share."""
+
+    data_path: DataPath | None
+    slots: ConnectionSlots
+    refusals: RefusalPace
+    metrics: Metrics
+    header_seconds: float
+    keepalive_seconds: float
+    stall_seconds: float
+    linger_seconds: float
+    tls: NodeTls | None = None
+    connections: dict[Connection, None] = field(default_factory=dict)  # ordered, to keep simulations repeatable
+
+
+class BoundedHandler(web.RequestHandler):
+    """aiohttp's side of a connection."""
+
+    front: Connection | None = None  # None unless connected, which breaks the reference cycle
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        result = await super().finish_response(request, resp, start_time)
+        if self.front is not None:
+            self.front.response_sent(overloaded=resp.status == OVERLOADED_STATUS, keep_alive=bool(resp.keep_alive))
+        return result
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Answer what aiohttp could not parse. The middleware deals with errors of request handlers."""
+        if status >= 500:
+            return super().handle_error(request, status, exc, message)
+        text = " ".join(_QUOTED_INPUT.sub("", message or "").split())[:200] or "malformed HTTP"
+        logger.info("malformed request from %s: %s", request.remote, text)
+        response = problem(CODES[Code.INVALID], text, status=status)
+        response.force_close()
+        if self.front is not None:
+            self.front.state.metrics.count_http(
+                method="other", route="malformed", status=status, code=Code.INVALID.name, seconds=None
+            )
+        return response
+
+
+class Connection(asyncio.Protocol):
+    transport: asyncio.Transport
+
+    def __init__(
+        self, server: web.Server, state: ServerState, *, slot: SlotHolder | None = None, has_client_slot: bool = False
+    ) -> None:
+        """Pass `slot` if the connection was registered with `state.slots` before it had a transport."""
+        self.state = state
+        self.has_client_slot = has_client_slot
+        self.plaintext_refused = False
+        self._encrypted = False
+        self._slot = slot
+        self._loop = asyncio.get_running_loop()
+        self._handler = BoundedHandler(
+            server,
+            loop=self._loop,
+            access_log=None,  # type: ignore[arg-type]  # the documented way to turn it off
+            keepalive_timeout=_NEVER_SECONDS,  # aiohttp does not see fast-path requests; see _check_idle
+            lingering_time=state.linger_seconds,
+            max_line_size=REQUEST_LINE_BYTES_MAX,
+            auto_decompress=False,
+        )
+        self._scanner = RequestScanner(WANTED_HEADERS)
+        self._answered = 0
+        self._answered_at = 0.0
+        self._in_fast_path = False
+        self._in_handler = False
+        self._last_response_sent = False
+        self._draining = False
+        self._held = b""
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
+        self._pace_timer: asyncio.TimerHandle | None = None  # set while input is held back after OVERLOADED
+        self._renewed_while_paced = False
+
+    @property
+    def slot(self) -> SlotHolder:
+        return self._slot or self.transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.state.connections[self] = None
+        self._handler.front = self
+        self._handler.connection_made(transport)
+        self._check_idle_in(min(self.state.header_seconds, self.state.keepalive_seconds))
+        if self._slot is None:
+            self.has_client_slot = self.state.slots.accept(self.transport)
+        if self.state.tls is not None:
+            self._encrypted = transport.get_extra_info("ssl_object") is not None
+            self.plaintext_refused = self.state.tls.mode is Phase.REQUIRE and not self._encrypted
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._handler.front is None:  # a TLS handshake failed before connection_made
+            return
+        for timer in (self._idle_timer, self._stall_timer, self._pace_timer):
+            if timer is not None:
+                timer.cancel()
+        del self.state.connections[self]
+        self.state.slots.release(self.slot)
+        self._handler.front = None
+        self._handler.connection_lost(exc)
+
+    def drain(self) -> None:
+        """Close after the request in flight, or now if there is none. A WebSocket counts as one long request."""
+        self._draining = True
+        if not self._in_handler and not self._in_fast_path:
+            self._handler.close()
+            if self._scanner.begun <= self._answered and not self.transport.is_closing():
+                self.transport.close()
+
+    # -- requests
+
+    def data_received(self, data: bytes) -> None:
+        if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
+            self._held += data
+            self.transport.pause_reading()
+            return
+        request = self._scanner.feed(data)
+        data_path = self.state.data_path
+        if (
+            request is not None
+            and data_path is not None
+            and self._scanner.begun == self._answered + 1
+            and self.has_client_slot
+            and self._stall_timer is None
+            and not (self._draining or self._last_response_sent or self.plaintext_refused)
+        ):
+            self._in_fast_path = True  # before `begin`, which may answer at once
+            if data_path.begin(request, self._send, self.transport):
+                return
+            self._in_fast_path = False
+        self._handler.data_received(data)
+
+    def _skips_pacing(self, data: bytes) -> bool:
+        """A renewal does not wait for the refusal of an earlier request. Only one passes in each wait, so refused
+        renewals are paced too."""
+        if self._renewed_while_paced or not _RENEWAL.match(data):
+            return False
+        self._renewed_while_paced = True
+        return True
+
+    def _send(self, response: bytes, overloaded: bool) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(response)
+            self.response_sent(overloaded=overloaded, keep_alive=True)
+
+    def handler_started(self) -> None:
+        self._in_handler = True
+
+    def response_sent(self, *, overloaded: bool, keep_alive: bool) -> None:
+        self._in_fast_path = self._in_handler = False
+        self._last_response_sent = not keep_alive
+        self._answered += 1
+        self._answered_at = now = self._loop.time()
+        if self._draining:
+            self.drain()
+        elif overloaded and (until := self.state.refusals.reserve(now)) > now and self._pace_timer is None:
+            self._pace_timer = self._loop.call_at(until, self._end_pacing)
+        elif self._held:
+            self._loop.call_soon(self._release_held)  # not from inside the replica's callback
+
+    def _end_pacing(self) -> None:
+        self._pace_timer, self._renewed_while_paced = None, False
+        self._release_held()
+
+    def _release_held(self) -> None:
+        if self._held and not self.transport.is_closing():
+            data, self._held = self._held, b""
+            self.transport.resume_reading()  # first, so that a pause caused by `data` stays in force
+            self.data_received(data)
+
+    # -- timeouts
+
+    def _check_idle_in(self, seconds: float) -> None:
+        self._idle_timer = self._loop.call_later(seconds, self._check_idle)
+
+    def _in_tls_shutdown(self) -> bool:
+        """asyncio's TLS transport may be unusable once closed, so only the slot can end the connection then."""
+        return self._encrypted and self.transport.is_closing()
+
+    def _check_idle(self) -> None:
+        if self._in_tls_shutdown():
+            self._idle_timer = self._loop.call_later(self.state.stall_seconds, self.slot.abort)
+        elif self._in_handler or self._in_fast_path:
+            self._check_idle_in(self.state.keepalive_seconds)
+        elif self._answered == 0:
+            self._disconnect("timed out waiting for request headers")
+        elif (left := self._answered_at + self.state.keepalive_seconds - self._loop.time()) > 0.001:
+            self._check_idle_in(left)
+        else:
+            self._handler.force_close()
+            if self._encrypted:
+                self._check_idle_in(0)  # bounds the shutdown
+
+    def pause_writing(self) -> None:
+        self._handler.pause_writing()
+        self._watch_stall()
+
+    def resume_writing(self) -> None:
+        self._handler.resume_writing()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+
+    def _watch_stall(self) -> None:
+        waiting = waiting_bytes(self.transport)
+        self._stall_timer = self._loop.call_later(self.state.stall_seconds, self._check_stall, waiting)
+
+    def _check_stall(self, waiting_before: int) -> None:
+        """Disconnect a client that has read nothing since the last check. A slow one may continue."""
+        if self._in_tls_shutdown():
+            return
+        if waiting_bytes(self.transport) >= waiting_before:
+            self._disconnect("the client stopped reading")
+        else:
+            self._watch_stall()
+
+    def _disconnect(self, reason: str) -> None:
+        self.state.metrics.connections_cut += 1
+        logger.info("connection from %s closed: %s", self.transport.get_extra_info("peername"), reason)
+        reset(self.transport)

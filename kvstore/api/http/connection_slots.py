@@ -1,0 +1,105 @@
+"""Decides which connections stay open once clients have used up their share.
+
+Peers and clients share a port, and only a request shows which is which. So a connection over the client limit gets a
+reserved slot provisionally. A peer or monitoring request keeps the slot until its response ends; any other is refused.
+
+Invariant: at most `clients + reserved` connections hold a slot.
+Invariant: silent connections cannot lock peers out: a new connection evicts the oldest provisional one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Protocol
+
+from aiohttp import web
+
+from kvstore.api.http.open_files import REMEDY, Budget
+from kvstore.base.limits import CONNECTIONS_MAX
+from kvstore.base.metrics import Metrics
+from kvstore.transport.dial import PEER_HEADER
+from kvstore.transport.quiet_log import QuietLog
+
+logger = logging.getLogger(__name__)
+
+_MONITORING_PATHS = frozenset({"/healthz", "/readyz", "/metrics"})
+
+
+class SlotHolder(Protocol):
+    """A transport, or a socket that may not have one yet."""
+
+    def is_closing(self) -> bool: ...
+    def abort(self) -> None: ...
+
+
+class ConnectionSlots:
+    def __init__(self, budget: Budget, metrics: Metrics) -> None:
+        self.budget = budget
+        self._metrics = metrics
+        self._clients: set[SlotHolder] = set()
+        self._reserved: set[SlotHolder] = set()
+        self._provisional: dict[SlotHolder, bool] = {}  # oldest first; True once counted as refused
+        self._plaintext: set[SlotHolder] = set()  # those that `--tls-mode require` refuses
+        self._log = QuietLog(logger)
+        metrics.add_gauge("kvstore_tls_plaintext_connections", lambda: {"": len(self._plaintext)})
+
+    def accept(self, transport: SlotHolder) -> bool:
+        """Register a new connection and return whether it has a client slot. May close it or another one."""
+        if self.claim_client(transport):
+            return True
+        self._provisional[transport] = False
+        if len(self._provisional) + len(self._reserved) > self.budget.reserved:
+            oldest = next(iter(self._provisional))
+            self._count_refusal(oldest)
+            del self._provisional[oldest]
+            oldest.abort()  # no forced reset: a peer's probe would take that for a dead process
+        return False
+
+    def claim_client(self, transport: SlotHolder) -> bool:
+        """Take a client slot if one is free."""
+        if len(self._clients) >= self.budget.clients or transport.is_closing():
+            return False
+        self._vacate(transport)
+        self._clients.add(transport)
+        return True
+
+    def claim_reserved(self, transport: SlotHolder, request: web.BaseRequest) -> bool:
+        """Let a provisional connection keep its slot for this request, or count it as refused."""
+        if transport not in self._provisional:
+            return False
+        path = request.path
+        # Forwarding streams are long-lived and unauthenticated, so they leave half of the slots to Raft and gossip.
+        forwarding = PEER_HEADER in request.headers and len(self._reserved) < self.budget.reserved // 2
+        if not (path.startswith("/v1/peer/") or path in _MONITORING_PATHS or (forwarding and path == "/v1/stream")):
+            self._count_refusal(transport)
+            return False
+        del self._provisional[transport]
+        self._reserved.add(transport)
+        return True
+
+    def count_plaintext(self, transport: SlotHolder) -> None:
+        """Count a connection that did not use the TLS on offer, until it is released."""
+        self._metrics.tls_plaintext_opened += 1
+        self._plaintext.add(transport)
+
+    def release(self, transport: SlotHolder) -> None:
+        self._plaintext.discard(transport)
+        self._vacate(transport)
+
+    def _vacate(self, transport: SlotHolder) -> None:
+        self._clients.discard(transport)
+        self._reserved.discard(transport)
+        self._provisional.pop(transport, None)
+
+    def _count_refusal(self, transport: SlotHolder) -> None:
+        if self._provisional[transport]:
+            return
+        self._provisional[transport] = True
+        self.count_refusal()
+
+    def count_refusal(self) -> None:
+        self._metrics.connections_refused += 1
+        remedy = REMEDY if self.budget.clients < CONNECTIONS_MAX else "spread the clients over more nodes"
+        text = f"refusing client connections over the limit of {self.budget.clients}: {remedy}"
+        self._log.warn("refused", text, now=asyncio.get_running_loop().time())

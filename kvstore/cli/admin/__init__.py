@@ -1,0 +1,4 @@
+"""kvctl's commands that show and change members, shards, keyspaces, credentials and settings.
+
+Read first: cluster.
+"""

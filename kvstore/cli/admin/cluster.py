@@ -1,0 +1,462 @@
+"""kvctl's commands on the cluster: status, members, shards, routes, node, replicas.
+
+Invariant: the JSON of `members`, `shards` and `routes` has the REST API's fields; other tools rely on them
+           (docs/operations.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from base64 import b64encode
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from kvstore.base.ids import META_SHARD
+from kvstore.cli.admin.placement import drain, scatter, undrain
+from kvstore.cli.cluster_status import NodeView, ShardView, node_view, shard_views
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.keys.data import BYTES_HELP, KEY
+from kvstore.cli.reach import DOWN, UNASKED, UP, Reached, reach_all
+from kvstore.cli.records import readable, typed
+from kvstore.cli.render import bytes_text, columns, duration_text, note, print_json, print_table, round_trip_text
+from kvstore.cli.rest import Rest
+from kvstore.cli.shard_routes import field_bytes
+from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+
+CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
+ID_DIGITS = 8  # as the log shows them
+MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for
+MEMBERS_COLUMNS = 115
+STATUS_SECONDS = 2.0  # a paused node must not delay the others' status
+
+
+def _list(content: Any, name: str) -> list[dict[str, Any]]:
+    """The API answers a list, or an object that holds one under `name`."""
+    rows = content.get(name) if isinstance(content, dict) else content
+    return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
+
+
+# ---------------------------------------------------------------------------------------------------------- status
+
+
+@click.command()
+@kvctl_command
+async def status(target: Target) -> None:
+    """Show node health and shard leaders."""
+    async with target.rest(seconds=STATUS_SECONDS) as rest:
+        reached = await reach_all(rest)
+        views = [_view_of(one) for one in reached]
+        shards = await _with_unasked_leaders(rest, views)
+    all_up = all(one.state in (UP, UNASKED) for one in reached)
+    healthy = all_up and bool(shards) and all(shard.leader for shard in shards)
+    if target.json:
+        print_json(
+            {
+                "healthy": healthy,
+                "cluster": next((view.raw["cluster_id"] for view in views if "cluster_id" in view.raw), None),
+                "nodes": [_node_json(view, one.member) for view, one in zip(views, reached, strict=True)],
+                "shards": [{"id": shard.id, "leader": shard.leader, "term": shard.term} for shard in shards],
+            }
+        )
+        return
+    print_table(
+        ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", "VERSION"),
+        [_node_row(view, one, shards) for view, one in zip(views, reached, strict=True)],
+    )
+    missing = [view.name for view in views if not view.up]
+    orphans = [str(shard.id) for shard in shards if not shard.leader]
+    if missing:
+        note(f"not answering: {', '.join(missing)}")
+    for view in views:
+        if view.up and not view.raw:
+            note(f"no details of {view.name}: {view.note}")
+    if orphans:
+        note(f"without a leader: shard {', '.join(orphans)}")
+    if healthy:
+        note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _view_of(one: Reached) -> NodeView:
+    address = str(one.member["address"])
+    if one.status:
+        return node_view(one.status, name=one.name, address=address)
+    return NodeView(one.name, address, up=one.state != DOWN, note=one.why, version=one.member.get("version", ""))
+
+
+async def _with_unasked_leaders(rest: Rest, views: Sequence[NodeView]) -> list[ShardView]:
+    """The shards' leaders. For a live node that gave no status, the other nodes say what it leads."""
+    shards = {shard.id: shard for shard in shard_views(views)}
+    unasked = {view.name for view in views if view.up and not view.raw}
+    if not unasked:
+        return list(shards.values())
+    heard = [ShardView(one.shard, one.leader, one.term) for view in views for one in view.replicas.values()]
+    with suppress(CommandFailed):
+        for row in _list(await rest.get("/v1/routes"), "shards"):
+            if row["id"] not in shards:
+                shards[row["id"]] = ShardView(row["id"], None, row.get("term", 0))
+                heard.append(ShardView(row["id"], row.get("leader"), row.get("term", 0)))
+    for shard in heard:
+        if shard.leader in unasked and shard.term >= shards[shard.id].term:
+            shards[shard.id] = shard
+    return [shard for _, shard in sorted(shards.items())]
+
+
+def _node_json(view: NodeView, member: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "name": view.name,
+        "address": view.address,
+        "up": view.up,
+        "state": member.get("state"),
+        **({"status": dict(view.raw)} if view.raw else {"note": view.note}),
+    }
+
+
+def _node_row(view: NodeView, reached: Reached, shards: Sequence[ShardView]) -> tuple[Any, ...]:
+    state = reached.state
+    if not view.up and reached.member.get("state") in ("suspect", "dead", "left"):
+        state = str(reached.member["state"])
+    led = view.leads if view.raw else [shard.id for shard in shards if shard.leader == view.name]
+    leads = ", ".join(str(shard) for shard in led[:8]) + (" …" if len(led) > 8 else "")
+    return (
+        view.name,
+        state,
+        view.address,
+        leads,
+        str(len(view.replicas)) if view.raw else "",
+        duration_text(view.uptime_seconds),
+        bytes_text(_number(view.raw.get("log"), "used_bytes")),
+        bytes_text(_number(view.raw.get("state"), "used_bytes")),
+        view.version,
+    )
+
+
+def _number(values: Any, name: str) -> int | None:
+    number = values.get(name) if isinstance(values, Mapping) else None
+    return number if isinstance(number, int) else None
+
+
+# --------------------------------------------------------------------------------------------- members
+
+
+@click.command()
+@kvctl_command
+async def members(target: Target) -> None:
+    """List the cluster's members and their states.
+
+    This is the gossip view of the node that answers. FOR is the time in the current state, RTT the probe round-trip
+    time, and HEARD the time since the last reply. INCARNATION increases when a node restarts or refutes a report that
+    it is down. Narrow terminals omit some columns; -o json includes all fields.
+    """
+    async with target.rest() as rest:
+        content = await rest.get("/v1/members")
+    if target.json:
+        print_json(content)
+        return
+    headings = ("NODE", "STATE", ">FOR", "ADDRESS", ">RTT", ">INCARNATION", "VERSION", ">HEARD", "ID", "LABELS")
+    shown = [heading for heading in headings if heading not in MEMBERS_WIDE or columns() >= MEMBERS_COLUMNS]
+    rows = [dict(zip(headings, _member_row(row), strict=True)) for row in _list(content, "members")]
+    print_table(shown, [[row[heading] for heading in shown] for row in rows], empty="no members", folds="LABELS")
+
+
+def _member_row(row: Mapping[str, Any]) -> tuple[Any, ...]:
+    labels = row.get("labels") or {}
+    incarnation = row.get("incarnation")
+    heard = _seconds(row.get("heard_age_ms"))
+    return (
+        row.get("name"),
+        row.get("state"),
+        duration_text(_seconds(row.get("state_age_ms"))),
+        row.get("address"),
+        round_trip_text(row.get("round_trip_ms")),
+        None if incarnation is None else str(incarnation),
+        row.get("version"),
+        "-" if heard is None else f"{duration_text(heard)} ago",
+        str(row.get("node_id", ""))[:ID_DIGITS],
+        ", ".join(f"{name}={value}" for name, value in sorted(labels.items())),
+    )
+
+
+def _seconds(milliseconds: Any) -> float | None:
+    return milliseconds / 1_000 if isinstance(milliseconds, int | float) else None
+
+
+# ---------------------------------------------------------------------------------------------------------- shards
+
+
+@target_options
+@click.group(invoke_without_command=True)
+@click.pass_context
+def shards(context: click.Context) -> None:
+    """List, split, merge or move shards."""
+    if context.invoked_subcommand is None:
+        target = target_of(context)
+        run(target, lambda: _list_shards(target))
+
+
+shards.add_command(scatter)
+
+
+async def _list_shards(target: Target) -> None:
+    async with target.rest() as rest:
+        rows = await _all_shards(rest)
+    if target.json:
+        print_json(rows)
+        return
+    print_table(
+        ("SHARD", "KEYSPACE", "START", "END", "EPOCH", "LEADER", "REPLICAS", ">SIZE", ">LOAD"),
+        [
+            (
+                f"{row.get('id')} (meta)" if row.get("id") == META_SHARD else str(row.get("id")),
+                row.get("keyspace"),
+                typed(field_bytes(row, "start")) or "(first)",
+                typed(field_bytes(row, "end")) or "(last)",
+                _epoch(row.get("epoch")),
+                row.get("leader"),
+                _replicas_text(row.get("replicas")),
+                bytes_text(_number(row, "approximate_bytes")) + (" (one group)" if row.get("indivisible") else ""),
+                f"{(_number(row, 'reads_per_second') or 0) + (_number(row, 'writes_per_second') or 0):,}/s",
+            )
+            for row in rows
+        ],
+        empty="no shards",
+    )
+    for row in rows:
+        if row.get("taken_in_by"):
+            note(f"shard {row['id']} is being merged into shard {row['taken_in_by']}")
+        group = row.get("large_group")
+        if group:
+            name = readable(field_bytes(group, "name"))
+            note(f"shard {row['id']} holds the key group {name}, {bytes_text(group['bytes'])}, which can't be split")
+
+
+async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
+    """Merge all nodes' shard lists, preferring the leader's row. A node lists only its own replicas."""
+    members = await reach_all(rest)
+    answers = await asyncio.gather(*(member.shards(rest) for member in members))
+    if all(answer is None for answer in answers):
+        return _list(await rest.get("/v1/shards"), "shards")  # raises a descriptive error
+    best: dict[int, tuple[tuple[int, int, int, bool], dict[str, Any]]] = {}
+    for member, answer in zip(members, answers, strict=True):
+        if answer is None and member.state != DOWN:
+            note(f"the list may be incomplete: {member.name} was not asked, since {member.why}")
+        for row in answer or ():
+            epoch = row.get("epoch", {})
+            is_leader = row.get("leader") == member.name
+            rank = (int(row.get("term", 0)), epoch.get("version", 0), epoch.get("conf", 0), is_leader)
+            if row["id"] not in best or rank > best[row["id"]][0]:
+                best[row["id"]] = (rank, row)
+    return [row for _, (_, row) in sorted(best.items())]
+
+
+def _epoch(epoch: Any) -> str:
+    """version.conf."""
+    return f"{epoch.get('version')}.{epoch.get('conf')}" if isinstance(epoch, dict) else str(epoch or "-")
+
+
+def _replicas_text(replicas: Any) -> str:
+    names = []
+    for replica in replicas if isinstance(replicas, Sequence) else ():
+        role = str(replica.get("role", "voter")).lower()
+        names.append(str(replica.get("node")) + ("" if role == "voter" else f" ({role})"))
+    return ", ".join(names)
+
+
+@shards.command(epilog="\b\nExample:\n  kvctl shards transfer 2 n3")
+@click.argument("shard", type=click.IntRange(min=1))
+@click.argument("to_node", metavar="NODE")
+@kvctl_command
+async def transfer(target: Target, shard: int, to_node: str) -> None:
+    """Transfer the leadership of SHARD to NODE.
+
+    Clients see no errors during the transfer.
+    """
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        answer = await rest.change("POST", f"/v1/shards/{shard}/transfer", {"node": to_node})
+    _done(target, answer, f"{to_node} leads shard {shard}")
+
+
+@shards.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl shards split --at m\n  kvctl shards split 2")
+@click.argument("shard", type=click.IntRange(min=1), required=False)
+@click.option(
+    "--at", "key", type=KEY, metavar="KEY", help="The first key of the right half. Default: the middle of the data."
+)
+@kvctl_command
+async def split(target: Target, shard: int | None, key: bytes | None) -> None:
+    """Split SHARD, or the shard that holds KEY.
+
+    No data is copied, and requests are delayed by one election at most. A key group is never split: its keys share a
+    prefix that ends at the first } after the first {.
+    """
+    if shard is None and key is None:
+        raise click.UsageError("specify a SHARD, or a KEY with --at")
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        if shard is None:
+            assert key is not None
+            shard = await _shard_of(rest, target.keyspace, key)
+        body = {} if key is None else {"at_base64": b64encode(key).decode()}
+        answer = await rest.change("POST", f"/v1/shards/{shard}/split", body)
+    at = typed(field_bytes(answer, "at"))
+    child = answer.get("child")
+    text = f"shard {shard} already ends at {at}"
+    _done(target, answer, text if child is None else f"shard {shard} ends at {at} now; shard {child} begins there")
+
+
+@shards.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl shards merge 2\n  kvctl shards merge --at m")
+@click.argument("shard", type=click.IntRange(min=1), required=False)
+@click.option("--at", "key", type=KEY, metavar="KEY", help="Merge the two shards that meet at KEY.")
+@kvctl_command
+async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
+    """Merge the next shard in key order into SHARD.
+
+    Requests to the right-hand shard pause for a few milliseconds. If the shards are on different nodes, its replicas
+    are moved first; `kvctl operators` shows the progress.
+    """
+    if (shard is None) == (key is None):
+        raise click.UsageError("specify a SHARD, or a KEY with --at")
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        content = await rest.get(f"/v1/routes?keyspace={quote(target.keyspace, safe='')}")
+        bounds = {
+            int(row["id"]): (field_bytes(row, "start"), field_bytes(row, "end")) for row in _list(content, "shards")
+        }
+        if key is not None:
+            shard = next((one for one, (_, end) in bounds.items() if end and end == key), None)
+        end = bounds.get(shard or 0, (b"", b""))[1]
+        neighbour = next((one for one, (start, _) in bounds.items() if end and start == end), None)
+        if shard is None or neighbour is None:
+            raise CommandFailed(
+                "INVALID",
+                "there is no adjacent shard to merge at that position",
+                hint="List the shard boundaries with `kvctl shards`.",
+            )
+        answer = await rest.change("POST", f"/v1/shards/{shard}/merge", {"absorb": neighbour})
+    _done(target, answer, f"merged shard {neighbour} into shard {shard}")
+
+
+async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
+    """The shard that ends at the key, if it is already a boundary; otherwise the shard that holds it."""
+    content = await rest.get(f"/v1/routes?keyspace={quote(keyspace, safe='')}")
+    rows = [(field_bytes(row, "start"), field_bytes(row, "end"), int(row["id"])) for row in _list(content, "shards")]
+    for _, end, shard in rows:
+        if end == key:
+            return shard
+    for start, end, shard in rows:
+        if start <= key and (not end or key < end):
+            return shard
+    raise CommandFailed("UNAVAILABLE", "no route is known for the key", hint="Try again in a moment.")
+
+
+def _done(target: Target, answer: Any, text: str) -> None:
+    if target.json:
+        print_json(answer)
+    else:
+        click.echo(text)
+
+
+# ---------------------------------------------------------------------------------------------------------- routes
+
+
+@click.command()
+@kvctl_command
+async def routes(target: Target) -> None:
+    """Show the leader of each key range.
+
+    This is the routing table that clients use.
+    """
+    async with target.rest() as rest:
+        content = await rest.get("/v1/routes")
+    if target.json:
+        print_json(content)
+        return
+    print_table(
+        ("SHARD", "START", "END", "EPOCH", "LEADER", "ADDRESS"),
+        [
+            (
+                str(row.get("id")),
+                typed(field_bytes(row, "start")) or "(first)",
+                typed(field_bytes(row, "end")) or "(last)",
+                _epoch(row.get("epoch")),
+                row.get("leader"),
+                row.get("address"),
+            )
+            for row in _list(content, "shards")
+        ],
+        empty="no routes",
+    )
+
+
+# ------------------------------------------------------------------------------------------------ nodes and replicas
+
+
+@click.group()
+def node() -> None:
+    """Drain, undrain or remove a node."""
+
+
+node.add_command(drain)
+node.add_command(undrain)
+
+
+@node.command("remove", epilog="\b\nExample:\n  kvctl node remove n2")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@kvctl_command
+async def node_remove(target: Target, name: str, yes: bool) -> None:
+    """Permanently remove a node from the cluster.
+
+    A running node shuts down when it is removed, so drain it first. Its replicas are rebuilt on other members, if any
+    are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
+    """
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        # Pin the node id, so that a delayed request cannot remove a new node with the same name.
+        members = _list(await rest.get("/v1/members"), "members")
+        ids = [str(row["node_id"]) for row in members if row.get("name") == name and row.get("state") != "left"]
+        known = len(ids) == 1  # gossip may also list a former node while the member records are unavailable
+        if not yes and sys.stdin.isatty():
+            which = f" ({ids[0][:ID_DIGITS]})" if known else ""
+            click.confirm(f"Permanently remove {name}{which}?", abort=True, err=True)
+        path = f"/v1/members/{quote(name, safe='')}" + (f"?node_id={ids[0]}" if known else "")
+        answer = await rest.change("DELETE", path)
+    _done(target, answer, f"removed {name}")
+
+
+@click.group()
+def replicas() -> None:
+    """Add or remove the replicas of a shard."""
+
+
+@replicas.command("add", epilog="\b\nExample:\n  kvctl replicas add 2 n4")
+@click.argument("shard", type=click.IntRange(min=1))
+@click.argument("on_node", metavar="NODE")
+@kvctl_command
+async def replicas_add(target: Target, shard: int, on_node: str) -> None:
+    """Add a replica of SHARD on NODE.
+
+    The replica starts as a learner and becomes a voter once it has caught up. If the shard then exceeds its replication
+    factor, the placement driver removes a replica.
+    """
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        answer = await rest.change("POST", f"/v1/shards/{shard}/replicas", {"node": on_node})
+    _done(target, answer, f"shard {shard} has a replica on {on_node}")
+
+
+@replicas.command("remove", epilog="\b\nExample:\n  kvctl replicas remove 2 n1")
+@click.argument("shard", type=click.IntRange(min=1))
+@click.argument("on_node", metavar="NODE")
+@kvctl_command
+async def replicas_remove(target: Target, shard: int, on_node: str) -> None:
+    """Remove the replica of SHARD from NODE.
+
+    If another member is available, a replacement is added there first, so the replica count does not drop.
+    """
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        answer = await rest.change("DELETE", f"/v1/shards/{shard}/replicas/{quote(on_node, safe='')}")
+    _done(target, answer, f"shard {shard} has no replica on {on_node} any more")

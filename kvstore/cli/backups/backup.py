@@ -1,0 +1,238 @@
+"""`kvctl backup` and `kvctl backup verify`.
+
+Invariant: a backup passes verification only once it is complete; rerunning an interrupted backup resumes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvstore.backup import manifest
+from kvstore.backup.archive import place_for
+from kvstore.backup.directory import BackupDirectory, DirectoryRefused
+from kvstore.backup.files import BackupFiles
+from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.manifest import Manifest
+from kvstore.backup.verify import verify
+from kvstore.base.limits import MIB
+from kvstore.cli import failure
+from kvstore.cli.backups.backup_run import BackupRun
+from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import Progress
+from kvstore.cli.reach import reach_all
+from kvstore.cli.render import bytes_text, counted, note, print_json
+from kvstore.cli.rest import NotReached, Rest
+from kvstore.cli.target import NumberRange, Target, kvctl_command
+
+RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
+SHOWN_MAX = 20  # problems that are printed
+NICENESS = 10  # checksums and compression must not starve a node on the same machine
+
+
+class BackupGroup(click.Group):
+    """`backup PATH` is short for `backup take PATH`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and args[0] not in self.commands and args[0] not in ("-h", "--help"):
+            args = ["take", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(
+    cls=BackupGroup,
+    subcommand_metavar="PATH | verify PATH",
+    short_help="Back up the cluster, or verify a backup.",
+)
+def backup() -> None:
+    """Back up a running cluster to a directory or a tar file, or verify a backup.
+
+    \b
+    kvctl backup /backups/monday            take a backup; rerun to resume
+    kvctl backup /backups/monday.tar        write a single file
+    kvctl backup shop.tar --only shop       back up one keyspace
+    kvctl backup verify /backups/monday     check every checksum
+    kvctl restore /backups/monday           restore into an empty cluster
+    """
+
+
+@backup.command("take", short_help="Write a backup to the directory or .tar file PATH.")
+@click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
+@click.option(
+    "--rate",
+    type=NumberRange(min=0.1),
+    default=RATE_MIB,
+    metavar="MIB",
+    help=f"Maximum total read rate in MiB/s. [{RATE_MIB:g}]",
+)
+@click.option("--only", multiple=True, metavar="KEYSPACE", help="Back up only this keyspace's data. Repeatable.")
+@click.option("--no-compress", is_flag=True, help="Disable compression.")
+@kvctl_command
+async def take(target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...]) -> None:
+    """Write a snapshot of each keyspace to the directory PATH, or to one file if PATH ends in .tar.
+
+    PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
+    temporarily needs twice its size. Each keyspace is captured at one moment, or else per shard with a warning.
+
+    A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, a read grant
+    on the whole keyspace is enough.
+    """
+    warn_of_ignored_keyspace(target, only)
+    begun = time.monotonic()
+    try:
+        with place_for(path) as folder:
+            async with target.rest(seconds=30.0) as rest:
+                scope = BackupScope(rest, only)
+                cluster = await scope.check()
+                with Progress("backing up", total_bytes=None if only else await _bytes_of(rest)) as progress:
+                    run = BackupRun(
+                        rest, scope, folder, progress, bytes_per_second=rate * MIB, compress=not no_compress
+                    )
+                    kept = _begin(run, cluster, folder)
+                    if hasattr(os, "nice"):
+                        os.nice(NICENESS)
+                    finished = await run.run()
+    except DirectoryRefused as error:
+        raise CommandFailed("REFUSED", str(error)) from None
+    except asyncio.CancelledError:  # Ctrl-C
+        raise CommandFailed(
+            "INTERRUPTED",
+            "stopped by Ctrl-C",
+            hint="completed pieces are kept: run the command again to resume",
+            exit_code=failure.INTERRUPTED,
+        ) from None
+    except OSError as error:
+        raise CommandFailed("DISK", f"{error.filename or path}: {error.strerror}") from None
+    _print_summary(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
+
+
+def _begin(run: BackupRun, cluster: str, folder: BackupDirectory) -> int:
+    """Reuse the pieces of an interrupted run, and return their count."""
+    run.cluster = cluster
+    now_ms = time.time_ns() // 1_000_000
+    kept = folder.take_over(cluster=run.cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
+    if kept:
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(one.header.taken_ms for one in kept) / 1_000))
+        note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
+    return len(kept)
+
+
+async def _bytes_of(rest: Rest) -> int | None:
+    """Estimate the total size for the progress bar; None if any node fails to answer."""
+    sizes: dict[int, int] = {}
+    try:
+        for member in await reach_all(rest):
+            if (shards := await member.shards(rest)) is None:
+                return None
+            for shard in shards:
+                if shard["keyspace"] != "_system":
+                    sizes[shard["id"]] = max(sizes.get(shard["id"], 0), int(shard["approximate_bytes"]))
+    except (CommandFailed, NotReached, KeyError, TypeError):
+        return None
+    return sum(sizes.values()) or None
+
+
+def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int, seconds: float) -> None:
+    if target.json:
+        print_json(
+            {
+                "path": str(path),
+                "cluster": finished.cluster,
+                "pieces": len(finished.pieces),
+                "kept": kept,
+                "records": finished.records,
+                "expiring": finished.expiring,
+                "leases": finished.leases,
+                "per_shard": finished.per_shard,
+                "bytes": finished.size,
+                "file_bytes": finished.file_bytes,
+                "seconds": round(seconds, 3),
+                "keyspaces": [{"name": one.name, "revision": one.revision} for one in finished.keyspaces],
+                **policy_counts(finished),
+            }
+        )
+        return
+    click.echo(
+        f"{path}: {counted(finished.records, 'key')} in {counted(len(finished.pieces), 'piece')}, "
+        f"{bytes_text(finished.size)} in {bytes_text(finished.file_bytes)}, in {seconds:.1f} s"
+    )
+    note_policy(finished)
+
+
+@backup.command("verify", short_help="Check a backup's checksums and completeness.")
+@click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
+@kvctl_command
+async def verify_command(target: Target, path: Path) -> None:
+    """Check every checksum of a backup, and that no key range is missing.
+
+    PATH is a backup directory or .tar file. No cluster is needed. Exits with 0 if the backup is valid; otherwise prints
+    the problems and exits with 1.
+    """
+    found, problems = checked(BackupFiles(path), "verifying")
+    if target.json:
+        print_json({"path": str(path), "sound": not problems, "problems": problems, **_summary(found)})
+    else:
+        for problem in problems[:SHOWN_MAX]:
+            click.echo(problem)
+    if problems:
+        count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
+        raise CommandFailed("DAMAGED", f"{path} is not a valid backup ({count}): {problems[0]}")
+    assert found is not None
+    if not target.json:
+        pieces = counted(len(found.pieces), "piece")
+        click.echo(f"{path} is valid: {counted(found.records, 'key')} in {pieces}")
+        note_policy(found)
+        note_per_shard(found)
+
+
+def _summary(found: Manifest | None) -> dict[str, Any]:
+    if found is None:
+        return {}
+    return {
+        "cluster": found.cluster,
+        "pieces": len(found.pieces),
+        "records": found.records,
+        "expiring": found.expiring,
+        "leases": found.leases,
+        "per_shard": found.per_shard,
+        "bytes": found.size,
+        **policy_counts(found),
+    }
+
+
+def policy_counts(found: Manifest) -> dict[str, int]:
+    return {"credentials": len(found.policy.credentials), "tenant_limits": len(found.policy.tenants)}
+
+
+def note_policy(found: Manifest) -> None:
+    credentials, tenants = policy_counts(found).values()
+    if credentials or tenants:
+        note(f"includes {counted(credentials, 'credential')} and the limits of {counted(tenants, 'keyspace')}")
+
+
+def note_per_shard(found: Manifest) -> None:
+    if found.per_shard:
+        note(f"warning: consistent only per shard, not one moment: {', '.join(found.per_shard)}")
+
+
+def checked(files: BackupFiles, what: str) -> tuple[Manifest | None, list[str]]:
+    """Verify with a progress bar. Returns the manifest and the problems found."""
+    try:
+        known = manifest.read(files)
+    except BackupDamaged as error:
+        return None, [str(error)]
+    position = 0
+    with Progress(what, total_bytes=known.size) as progress:
+
+        def advance(records: int, size: int) -> None:
+            nonlocal position
+            position += size
+            progress.advance(keys=records, position=position)
+
+        return verify(files, advance=advance, known=known)

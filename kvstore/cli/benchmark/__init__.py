@@ -1,0 +1,4 @@
+"""`kvctl bench` and its load generator.
+
+Read first: load.
+"""

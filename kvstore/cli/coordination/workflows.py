@@ -1,0 +1,207 @@
+"""`kvctl workflows`: starts, inspects and controls workflow runs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from kvstore.base.errors import KVError
+from kvstore.cli import failure
+from kvstore.cli.coordination.workflows_text import print_run, print_runs, visible
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note, print_json
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.runs import queries, store, views
+from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.runs.records import STATUSES
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.workflows.client import Workflows
+
+id_argument = click.argument("run_id", metavar="ID")
+
+
+def parse_json(text: str) -> list[Any]:
+    """The value in a list, so that `null` differs from a missing option."""
+    try:
+        return [msgspec.json.decode(text)]
+    except (ValueError, msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"""{error}. A string needs double quotes, as in '"text"'""") from None
+
+
+@click.group(
+    epilog='\b\nExample:\n  kvctl workflows start order --id order-17 --input \'{"item": "book"}\'\n'
+    "  kvctl workflows signal order-17 approved --input true\n  kvctl workflows show order-17 --wait"
+)
+def workflows() -> None:
+    """Start, inspect and control workflow runs.
+
+    `kvstore worker MODULE` executes them.
+    """
+
+
+@workflows.command()
+@click.argument("name")
+@click.option("--id", "run_id", metavar="ID", help="If this run exists, nothing changes. [default: random]")
+@click.option("--input", "arguments", metavar="JSON", type=parse_json, help="The workflow's one argument.")
+@kvctl_command
+async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None) -> None:
+    """Start a run of the workflow NAME, and print its id.
+
+    Exits with 4 if the id belongs to another workflow.
+    """
+    async with _connect(target) as (client, runs):
+        run_id = await runs.start(name, *arguments or (), id=run_id)
+        _print(target, {"id": run_id, "name": name}, visible(run_id))
+        await _warn_without_worker(target, client, run_id)
+
+
+@workflows.command("list")
+@click.option("--status", type=click.Choice(STATUSES), help="Only runs with this status.")
+@click.option("--name", metavar="NAME", help="Only runs of this workflow.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="Maximum number of runs.")
+@click.option("--cursor", metavar="CURSOR", help="Continue an earlier list.")
+@kvctl_command
+async def list_runs(target: Target, status: str | None, name: str | None, limit: int, cursor: str | None) -> None:
+    """List runs, newest first."""
+    from kvstore.workflows.client import collect
+
+    async with _connect(target) as (client, _):
+        page = await collect(client, status, name, limit, cursor)
+    if target.json:
+        print_json(views.to_json(page))
+        return
+    print_runs(page.runs)
+    if page.cursor:
+        note(f"more runs may follow: continue with --cursor {page.cursor}")
+
+
+@workflows.command()
+@id_argument
+@click.option("--wait", "waits", is_flag=True, help="Wait until the run finishes or pauses, or for --timeout if given.")
+@kvctl_command
+async def show(target: Target, run_id: str, waits: bool) -> None:
+    """Print a run's status, result and timeline.
+
+    Exits with 3 if the run does not exist. With --wait, exits with 1 unless the run completed.
+    """
+    from kvstore.workflows.client import wait
+
+    async with _connect(target) as (client, runs):
+        run = await runs.describe(run_id)
+        await _warn_without_worker(target, client, run_id)
+        if waits:
+            with suppress(TimeoutError):
+                await wait(client, run_id, target.timeout)
+            run = await runs.describe(run_id)
+    if target.json:
+        print_json(views.to_json(run))
+    else:
+        print_run(run)
+    if waits and run.status != "completed":
+        raise CommandFailed("NOT_COMPLETED", f"the status of run {run_id!r} is {run.status}")
+
+
+@workflows.command()
+@id_argument
+@click.argument("name")
+@click.option("--input", "--value", "value", metavar="JSON", type=parse_json, help="The value. [default: null]")
+@click.option("--signal-id", metavar="ID", help="The run ignores further signals with this id.")
+@kvctl_command
+async def signal(target: Target, run_id: str, name: str, value: list[Any] | None, signal_id: str | None) -> None:
+    """Send the signal NAME, which is kept until the run waits for it.
+
+    Exits with 4 if the run has finished.
+    """
+    async with _connect(target) as (client, runs):
+        sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id)
+        _print(target, {"id": run_id, "sent": sent}, "sent" if sent else "already sent")
+        await _warn_without_worker(target, client, run_id)
+
+
+@workflows.command()
+@id_argument
+@kvctl_command
+async def cancel(target: Target, run_id: str) -> None:
+    """Ask a run to stop and to run its compensations. Succeeds even if it has already finished."""
+    async with _connect(target) as (client, runs):
+        asked = await runs.cancel(run_id)
+        _print(target, {"id": run_id, "requested": asked}, "cancellation requested" if asked else "already finished")
+        await _warn_without_worker(target, client, run_id)
+
+
+@workflows.command()
+@id_argument
+@click.option("--force", is_flag=True, help="Discard the results of cleanup steps, and replace rolled-back children.")
+@kvctl_command
+async def retry(target: Target, run_id: str, force: bool) -> None:
+    """Continue a failed or paused run, without repeating completed steps.
+
+    Exits with 4 if the run has another status, or if compensations or cleanup steps ran after its failure.
+    """
+    async with _connect(target) as (client, runs):
+        await runs.retry(run_id, force=force)
+        _print(target, {"id": run_id, "retried": True}, "retrying")
+        await _warn_without_worker(target, client, run_id)
+
+
+@workflows.command()
+@id_argument
+@click.option("--force", is_flag=True, help="Also delete an unfinished or damaged run, without compensation.")
+@kvctl_command
+async def delete(target: Target, run_id: str, force: bool) -> None:
+    """Delete a finished run. Succeeds even if it does not exist.
+
+    Exits with 4 if the run has not finished.
+    """
+    async with _connect(target) as (_, runs):
+        deleted = await runs.delete(run_id, force=force)
+    _print(target, {"id": run_id, "deleted": deleted}, "deleted" if deleted else "nothing to delete")
+
+
+@asynccontextmanager
+async def _connect(target: Target) -> AsyncIterator[tuple[Client, Workflows[Client]]]:
+    from kvstore.workflows.client import Workflows  # deferred, to keep startup fast
+    from kvstore.workflows.errors import PayloadError, PayloadTooLarge
+
+    hints: dict[type, str] = {
+        RunNotFound: "kvctl workflows list shows the runs of this keyspace",
+        RunConflict: "kvctl workflows show ID describes the run",
+        UnreadableRecord: "Upgrade kvctl, or remove the run with kvctl workflows delete ID --force",
+    }
+    try:
+        async with target.client() as client:
+            yield client, Workflows(client)
+    except PayloadError as error:
+        raise CommandFailed("TOO_LARGE" if isinstance(error, PayloadTooLarge) else "INVALID", str(error)) from None
+    except KVError as error:
+        failed = failure.from_error(error)
+        failed.hint = next((hint for kind, hint in hints.items() if isinstance(error, kind)), failed.hint)
+        if not error.definite:
+            failed.hint = hints[RunConflict]
+        raise failed from None
+
+
+async def _warn_without_worker(target: Target, client: Client, run_id: str) -> None:
+    if target.json:
+        return
+    with suppress(KVError):  # the command itself has succeeded
+        run = (await store.require(client, run_id)).run
+        if run.status not in ("pending", "waiting"):
+            return
+        served = sorted({name for worker in (await queries.workers(client)).values() for name in worker.workflows})
+        if run.name not in served:
+            others = f" (workers serve {', '.join(map(repr, served[:10]))})" if served else ""
+            note(f"warning: no worker serves {run.name!r}{others}; start one with kvstore worker MODULE")
+
+
+def _print(target: Target, fields: dict[str, Any], text: str) -> None:
+    if target.json:
+        print_json(fields)
+    else:
+        click.echo(text)

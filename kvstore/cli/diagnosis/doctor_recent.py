@@ -1,0 +1,114 @@
+"""The checks of `kvctl doctor` on what each node has counted in the last minutes (admin/health).
+
+Invariant: where an alert rule exists, the window and the threshold are the rule's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore.cli.diagnosis.evidence import REMARK, WARNING, Evidence, Finding
+from kvstore.cli.render import duration_text
+
+LEADERSHIPS_PER_SHARD = 4
+SLOW_FSYNCS_PART = 0.01  # more than this, and the 99th percentile is slow
+SETTLED_SECONDS = 60  # a node's start is no evidence of a lasting problem
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """Reports a node whose counter has grown by more than `above`."""
+
+    check: str
+    counter: str
+    level: str
+    what: str
+    why: str
+    next: str
+    above: int = 0
+    seconds_min: int = 0  # of counting
+
+
+RULES = (
+    Rule(
+        "replica_rebuilt", "rebuilds", WARNING, "replicas rebuilt because they differed from the majority",
+        "they may have served wrong results", "KvstoreReplicaRebuilt in docs/operations.md",
+    ),
+    Rule(
+        "stall", "stalls", WARNING, "event loop stalls over 250 ms",
+        "the node serves nothing during a stall; the usual cause is too little CPU",
+        "KvstoreLoopStall in docs/operations.md", above=5, seconds_min=SETTLED_SECONDS,
+    ),
+    Rule(
+        "slow_requests", "slow_requests", WARNING, "slow requests",
+        "the node's log shows where they spent their time", "KvstoreSlowRequests in docs/operations.md", above=300,
+    ),
+    Rule(
+        "queues_full", "proposals_dropped", WARNING, "commands refused because a queue was full",
+        "writes exceeded the capacity of its disk, peers or event loop", "KvstoreOverloaded in docs/operations.md",
+    ),
+    Rule(
+        "connections_refused", "connections_refused", WARNING, "connections refused at the limit",
+        "new clients cannot use the node", "raise its limit on open files, or spread the clients over more nodes",
+    ),
+    Rule(
+        "sessions_expired", "sessions_expired", WARNING, "writes refused with SESSION_EXPIRED",
+        "they were retried for too long, or a clock is wrong", "check the clocks of the clients and nodes",
+    ),
+    Rule(
+        "told_to_retry", "told_to_retry", REMARK, "requests refused with OVERLOADED",
+        "a rate limit, a keyspace's share of watches or buffers, a locked key or a full queue made callers retry",
+        "kvctl top  # load by keyspace",
+    ),
+    Rule(
+        "handshakes_failed", "handshakes_failed", REMARK, "failed TLS handshakes",
+        "a client's certificate has expired, or one side does not trust the other's CA", "see the node's log",
+    ),
+    Rule(
+        "auth_failures", "auth_failures", REMARK, "requests with missing, unknown or expired credentials",
+        "they were refused", "the audit log has their addresses: docs/security.md",
+    ),
+    Rule(
+        "auth_denials", "auth_denials", REMARK, "requests without the necessary grant or role",
+        "they were refused", "the audit log has their credentials' names: docs/security.md",
+    ),
+)  # fmt: skip
+
+
+def _recent(evidence: Evidence) -> dict[str, Mapping[str, Any]]:
+    return {name: one["health"]["recent"] for name, one in sorted(evidence.statuses.items()) if "health" in one}
+
+
+def counted_events(evidence: Evidence) -> Iterator[Finding]:
+    for name, recent in _recent(evidence).items():
+        for rule in RULES:
+            count, seconds = recent[rule.counter]["count"], recent[rule.counter]["seconds"]
+            if count > rule.above and seconds >= rule.seconds_min:
+                what = f"{rule.what} on {name}: {count:,} in the last {duration_text(seconds)}"
+                yield Finding(check=rule.check, level=rule.level, what=what, why=rule.why, next=[rule.next])
+        slow, seconds = recent["slow_fsyncs"]["count"], recent["slow_fsyncs"]["seconds"]
+        if slow > SLOW_FSYNCS_PART * recent["fsyncs"]["count"] and seconds >= 5 * SETTLED_SECONDS:
+            yield Finding(
+                check="fsync",
+                level=WARNING,
+                what=f"log syncs over 100 ms on {name}: {slow:,} of {recent['fsyncs']['count']:,} in the last "
+                f"{duration_text(seconds)}",
+                why="every write waits for an fsync on a majority of replicas",
+                next=[f"on {name}: iostat -x 1"],
+            )
+
+
+def leader_changes(evidence: Evidence) -> Iterator[Finding]:
+    counts = [recent["leaderships"] for recent in _recent(evidence).values()]
+    per_shard = sum(one["count"] for one in counts) / (len(evidence.observed.shards) + 1)  # and the meta group
+    seconds = max((one["seconds"] for one in counts), default=0)
+    if per_shard > LEADERSHIPS_PER_SHARD and seconds >= SETTLED_SECONDS:
+        yield Finding(
+            check="leader_changes",
+            level=WARNING,
+            what=f"{per_shard:.1f} leader changes per shard in the last {duration_text(seconds)}",
+            why="each change pauses the shard's writes; the usual causes are the network, stalls and restarts",
+            next=["KvstoreLeaderChanges in docs/operations.md"],
+        )

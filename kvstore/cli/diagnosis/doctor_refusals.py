@@ -1,0 +1,111 @@
+"""The checks of `kvctl doctor` for what refuses requests, now or soon: expiry and the keyspaces' limits.
+
+A limit that an administrator chose, and that does its job, is a remark: it does not affect the exit code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.admin.health import CERTIFICATE_NAMES, CERTIFICATE_SECONDS
+from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
+from kvstore.api.dashboard.keyspace_load import is_throttled
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
+from kvstore.cli.render import bytes_text, duration_text
+
+DAY_SECONDS = 86_400
+CREDENTIAL_SECONDS = 14 * DAY_SECONDS
+LEASES_WARNED = KEYSPACE_LEASES_MAX * 9 // 10
+QUOTA_WARNED = 0.9
+
+
+def _expiry(seconds: float) -> str:
+    return f"expires in {duration_text(seconds)}" if seconds > 0 else f"expired {duration_text(-seconds)} ago"
+
+
+def certificates(evidence: Evidence) -> Iterator[Finding]:
+    for name, status in sorted(evidence.statuses.items()):
+        for kind, left in status.get("health", {}).get("certificate_seconds", {}).items():
+            if left < CERTIFICATE_SECONDS:
+                renew = f"kvctl certs node {name} --host HOST --force  # then replace its files; no restart is needed"
+                yield Finding(
+                    check="certificate",
+                    level=BAD if left < DAY_SECONDS else WARNING,
+                    what=f"the {CERTIFICATE_NAMES.get(kind, kind)} of {name} {_expiry(left)}",
+                    why="after the expiry, clients and peers cannot connect to the node, and it cannot restart",
+                    next=[renew] if kind == "node" else ["add a new CA to every node's and client's bundle", renew],
+                )
+    own = evidence.own_certificate_seconds
+    if own is not None and own < CERTIFICATE_SECONDS:
+        yield Finding(
+            check="certificate",
+            level=WARNING,
+            what=f"the client certificate in --cert-file {_expiry(own)}",
+            why="after the expiry, the nodes refuse its connections",
+            next=["kvctl certs client NAME --force"],
+        )
+
+
+def credentials(evidence: Evidence) -> Iterator[Finding]:
+    """A short-lived credential is only a remark until its last hour, or the last quarter of its life."""
+    now_ms = evidence.observed.beat.get("at_ms", 0)  # the nodes' clocks decide, not the caller's
+    for row in evidence.credentials:
+        name = row["name"]
+        if row["expires_ms"] and (left := (row["expires_ms"] - now_ms) / 1_000) < CREDENTIAL_SECONDS:
+            life = (row["expires_ms"] - row["created_ms"]) / 1_000
+            yield Finding(
+                check="credential",
+                level=WARNING if left < max(3_600, life / 4) else REMARK,
+                what=f"credential {name} {_expiry(left)}",
+                why="requests with an expired credential are refused, and its leases are no longer renewed",
+                next=[
+                    f"kvctl tokens update {name} --expires 30d",
+                    f"if it is no longer used: kvctl tokens revoke {name}",
+                ],
+            )
+        if row.get("grace_until_ms"):
+            yield Finding(
+                check="credential",
+                level=REMARK,
+                what=f"the previous token of {name} {_expiry((row['grace_until_ms'] - now_ms) / 1_000)}",
+                why="clients that still use it will be refused",
+                next=["give its clients the token from the last rotation"],
+            )
+
+
+def keyspace_limits(evidence: Evidence) -> Iterator[Finding]:
+    """Rows from 0.2 nodes have no limits."""
+    for row in evidence.keyspaces:
+        name, quota = row["name"], row.get("quota_bytes", 0)
+        if row.get("suspended"):
+            yield Finding(
+                check="suspended",
+                level=REMARK,
+                what=f"keyspace {name} is suspended",
+                why="all its requests are refused",
+                next=[f"kvctl keyspaces set {name} --resume"],
+            )
+        elif "rate_limit" in row and is_throttled(row) and not 0 < quota <= row["used_bytes"]:
+            yield Finding(
+                check="rate_limited",
+                level=REMARK,
+                what=f"keyspace {name} is at its rate limit of {row['rate_limit']:,} operations per second",
+                why=f"{row['refused_per_second']:,.0f} operations per second are refused",
+                next=[f"kvctl keyspaces set {name} --rate-limit N"],
+            )
+        if quota and (used := row["used_bytes"]) >= QUOTA_WARNED * quota:
+            yield Finding(
+                check="quota",
+                level=BAD if used >= quota else WARNING,
+                what=f"keyspace {name} uses {bytes_text(used)} of its quota of {bytes_text(quota)}",
+                why="at the quota, writes that add data are refused",
+                next=[f"delete keys, or: kvctl keyspaces set {name} --quota SIZE"],
+            )
+        if row.get("leases", 0) >= LEASES_WARNED:
+            yield Finding(
+                check="many_leases",
+                level=WARNING,
+                what=f"keyspace {name} has {row['leases']:,} leases",
+                why=f"new leases are refused from {KEYSPACE_LEASES_MAX:,}",
+                next=["revoke leases after use, shorten their TTLs, or attach many keys to one lease"],
+            )

@@ -1,0 +1,172 @@
+"""What `kvctl doctor` gathers from a cluster, and the form of its findings.
+
+Invariant: whatever could not be gathered is in `Evidence.skipped`, with the checks that needed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from kvstore.cli.diagnosis.observed import Observed, look
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.reach import Reached, reach
+from kvstore.cli.rest import NotReached, Rest
+from kvstore.cli.target import Target
+
+GATHER_SECONDS = 5.0
+BAD, WARNING, REMARK = "bad", "warning", "remark"
+
+# The checks that need each source
+OF_HEALTH = (
+    "certificate", "leader_changes", "replica_rebuilt", "slow_requests", "queues_full", "told_to_retry",
+    "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials",
+)  # fmt: skip
+OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
+OF_SHARDS = ("lagging", "large_group")
+OF_STATS = ("clock", "stall", "fsync", "disk_slow")
+OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
+OF_KEYSPACES = ("suspended", "quota", "rate_limited", "many_leases")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    check: str  # stable, for scripts
+    level: str
+    what: str
+    why: str
+    next: list[str]  # commands, or what to do on a machine
+
+
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    checks: tuple[str, ...]
+    why: str
+    remedy: str = "run kvctl doctor again when the cluster answers"
+    node: str = ""  # empty: for the whole cluster
+
+
+@dataclass(slots=True)
+class Evidence:
+    """The data gathered from the cluster; may be incomplete."""
+
+    observed: Observed
+    statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
+    led: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/shards of each shard's leader
+    settings: dict[str, Any] = field(default_factory=dict)  # by name; empty where the driver does not answer
+    keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
+    credentials: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/tokens
+    own_certificate_seconds: float | None = None  # until --cert-file expires
+    silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
+    skipped: list[Skipped] = field(default_factory=list)
+
+
+async def gather(target: Target) -> Evidence:
+    """Raises CommandFailed if no node answers."""
+    evidence = Evidence(await look(target.rest(), beats=2))
+    async with target.rest(seconds=GATHER_SECONDS) as rest:
+        alive, _ = await asyncio.gather(
+            asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints)),
+            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials))),
+        )
+    evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
+    if target.cert_file:
+        _own_certificate(Path(target.cert_file), evidence)
+    _note_gaps(evidence)
+    return evidence
+
+
+async def _get(rest: Rest, evidence: Evidence, path: str, checks: tuple[str, ...]) -> Any:
+    """None if it fails."""
+    try:
+        return await rest.get_from(evidence.observed.endpoint, path)
+    except (CommandFailed, NotReached) as error:
+        evidence.skipped.append(Skipped(checks, f"GET {path} failed: {error}"))
+        return None
+
+
+async def _settings(rest: Rest, evidence: Evidence) -> None:
+    if answer := await _get(rest, evidence, "/v1/settings", OF_SETTINGS):
+        evidence.settings = {row["name"]: row["value"] for row in answer["settings"]}
+
+
+async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
+    evidence.keyspaces = await _get(rest, evidence, "/v1/keyspaces", OF_KEYSPACES) or []
+
+
+async def _credentials(rest: Rest, evidence: Evidence) -> None:
+    """Asks for the role first, because a refusal would be audited and counted."""
+    if str(evidence.observed.hello.get("version")).startswith(("0.1.", "0.2.")):  # these have no authentication
+        return
+    caller = await _get(rest, evidence, "/v1/whoami", ("credential",))
+    if not caller or not caller["authentication"]:
+        return
+    if caller["role"] == "admin":
+        evidence.credentials = await _get(rest, evidence, "/v1/tokens", ("credential",)) or []
+    else:
+        why = "listing credentials requires the admin role"
+        evidence.skipped.append(Skipped(("credential",), why, "kvctl doctor --token-file FILE  # an admin's token"))
+
+
+def _own_certificate(path: Path, evidence: Evidence) -> None:
+    try:
+        from cryptography import x509
+
+        chain = x509.load_pem_x509_certificates(path.read_bytes())
+    except (ImportError, OSError, ValueError) as error:
+        evidence.skipped.append(Skipped(("certificate",), f"{path} cannot be read: {error}", "check --cert-file"))
+    else:
+        evidence.own_certificate_seconds = min(one.not_valid_after_utc.timestamp() for one in chain) - time.time()
+
+
+async def _nodes(rest: Rest, evidence: Evidence) -> None:
+    rows: Sequence[Mapping[str, Any]] = [node.row for node in evidence.observed.nodes.values()]
+    reached = await reach(rest, evidence.observed.endpoint, rows)
+    await asyncio.gather(*(_node(rest, one, evidence) for one in reached))
+
+
+async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
+    name, skipped = reached.name, evidence.skipped
+    if not reached.status:
+        remedy = "once the node runs, add an address at which it answers to --endpoints"
+        skipped.append(Skipped((*OF_STATUS, *OF_SHARDS), reached.why, remedy, name))
+        return
+    evidence.statuses[name] = reached.status
+    if "health" not in reached.status:
+        fields = {"inconsistent": "inconsistent_shards", "security": "security", "recovery": "recovery_reports"}
+        missing = [check for check, needed in fields.items() if needed not in reached.status]
+        why = f"version {reached.status.get('version')} does not report this"
+        skipped.append(Skipped((*missing, *OF_HEALTH), why, "upgrade to 0.4: docs/upgrades.md", name))
+    shards = await reached.shards(rest)
+    if shards is None:
+        skipped.append(Skipped(OF_SHARDS, reached.why, node=name))
+    evidence.led |= {shard["id"]: shard for shard in shards or () if shard["leader"] == name}
+
+
+def _note_gaps(evidence: Evidence) -> None:
+    """What the status update lacks."""
+    observed, skipped = evidence.observed, evidence.skipped
+    for node in observed.nodes.values():
+        if node.row["clock_ms"] is None:
+            skipped.append(Skipped(OF_STATS, "no current statistics were received", node=node.name))
+        if not node.row["capacity_bytes"]:
+            skipped.append(Skipped(("disk",), "the placement driver has not reported the disk's size", node=node.name))
+    if not observed.beat["driver"]:
+        skipped.append(Skipped(("draining", "operators_failed"), "the placement driver did not answer"))
+    if error := observed.beat.get("members_error"):
+        skipped.append(Skipped(("node_down",), f"the member list is not current: {error}"))
+    if "keyspaces" not in observed.beat:
+        why = f"version {observed.hello.get('version')} does not report the keyspaces' load"
+        skipped.append(Skipped(("overloaded",), why, "upgrade to 0.4: docs/upgrades.md"))
+
+
+async def _answers(rest: Rest, endpoint: str) -> bool:
+    with suppress(CommandFailed, NotReached):
+        await rest.get_from(endpoint, "/healthz")
+        return True
+    return False

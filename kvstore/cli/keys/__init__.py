@@ -1,0 +1,4 @@
+"""kvctl's commands that read, write and watch keys.
+
+Read first: data.
+"""

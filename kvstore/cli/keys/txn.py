@@ -1,0 +1,104 @@
+"""`kvctl txn`: runs the compare/then/else document of POST /v1/txn."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, BinaryIO
+
+import click
+import msgspec
+
+from kvstore import operations as ops
+from kvstore.api.rest.fence import Fence, fenced, unfenced
+from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
+from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
+from kvstore.base.long_work import finish
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.keys.data import fence_option
+from kvstore.cli.records import readable
+from kvstore.cli.render import counted, print_json
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.text_input import decode_text
+
+
+@click.command(
+    epilog="A condition compares a key's value, mod_revision, create_revision, version or lease, with an optional op "
+    '(==, !=, <, >), or has "absent": true. The operations are put, delete, get, scan and delete_range. '
+    "Use key_base64 and value_base64 for binary data.\n\n\b\nExample document:\n"
+    '  {"compare": [{"key": "fruit", "value": "apple"}],\n'
+    '   "then": [{"op": "put", "key": "fruit", "value": "pear"}, {"op": "delete", "key": "order"}],\n'
+    '   "else": [{"op": "get", "key": "fruit"}]}'
+)
+@click.argument("file", type=click.File("rb"), default="-")
+@fence_option
+@kvctl_command
+async def txn(target: Target, file: BinaryIO, fence: Fence | None) -> None:
+    """Run a transaction from a JSON file or standard input.
+
+    If all conditions in "compare" hold, "then" is applied atomically. Otherwise "else" is, and the exit code is 4.
+    """
+    if file.isatty():
+        raise click.UsageError("name a FILE, or pipe the transaction to standard input")
+    wanted = fenced(parse_txn(file.read(REQUEST_BYTES_MAX + 1)), fence)
+    async with target.client() as client:
+        done = unfenced(await client.txn(wanted.conditions, wanted.then, wanted.otherwise), fence)
+    if target.json:
+        print_json(finish(done_document(done)))
+    else:
+        for operation, result in zip(
+            wanted.then if done.failed is None else wanted.otherwise, done.results, strict=True
+        ):
+            click.echo("\n".join(_describe(operation, result)))
+    if done.failed is not None:
+        effect = "the else branch ran" if wanted.otherwise else "nothing was applied"
+        raise CommandFailed("CONFLICT", f"compare[{done.failed}] does not hold; {effect}", exit_code=failure.CONFLICT)
+
+
+def parse_txn(data: bytes) -> ops.Txn:
+    """Raises only Invalid or TooLarge."""
+    if len(data) > REQUEST_BYTES_MAX:
+        raise TooLarge(f"the transaction has more than {REQUEST_BYTES_MAX} bytes")
+    if data.startswith(b"\x1f\x8b"):
+        raise Invalid("the transaction is gzip-compressed; use gzip -dc FILE | kvctl txn")
+    try:
+        text = decode_text(data)
+        if not text.strip():
+            raise ValueError("the input is empty")
+        document = msgspec.convert(json.loads(text, object_pairs_hook=_without_repeats), JSON_DOCUMENT)
+    except json.JSONDecodeError as error:
+        found = error.doc[error.pos : error.pos + 20]
+        raise Invalid(f"expected plain JSON, without comments or trailing commas: {error}, at {found!r}") from None
+    except (ValueError, msgspec.ValidationError, RecursionError) as error:
+        raise Invalid(f"malformed transaction: {str(error)[:300]}") from None
+    limits = Limits(value_bytes_max=REQUEST_BYTES_MAX - 64 * KIB)  # the cluster checks its own
+    return finish(txn_of(document, limits))
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in fields:
+            raise ValueError(f"the field {name!r} is given twice")
+        fields[name] = value
+    return fields
+
+
+def _describe(operation: ops.TxnOperation, result: ops.Result) -> Iterator[str]:
+    key = readable(ops.first_key(operation))
+    match result:
+        case ops.Page():
+            yield f"scan: {counted(len(result.items), 'key')}" + ("" if result.cursor is None else ", more follow")
+            yield from (f"  {readable(item.key)} = {readable(item.value)}" for item in result.items)
+        case ops.RangeDeleted():
+            yield f"delete_range: deleted {counted(result.deleted, 'key')}"
+        case ops.Found():
+            yield f"get {key} = {readable(result.value)}"
+        case None:
+            yield f"get {key}: no such key"
+        case _ if isinstance(operation, ops.Delete):
+            yield f"delete {key}: {'deleted' if result else 'nothing to delete'}"
+        case _:
+            yield f"put {key}: ok, revision {result}"

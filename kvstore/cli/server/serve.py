@@ -1,0 +1,224 @@
+"""`kvstore serve`: run one node until it receives a stop signal.
+
+Invariant: configuration and data directory errors are reported in one line on stderr.
+Invariant: SIGHUP reloads the secret file and the TLS files; an invalid file changes nothing.
+Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
+           immediately, which is as safe as a crash.
+Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
+
+Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could not start for a reason that may pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from kvstore.base.errors import StartRefused, StorageFault
+from kvstore.cli.server import logs
+from kvstore.cli.server.root_token_file import reload_root_tokens
+from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.server.settings import SETTINGS, ServeSettings, resolve
+from kvstore.cli.target import new_event_loop
+
+if TYPE_CHECKING:
+    from kvstore.node import Node
+
+log = logging.getLogger("kvstore.serve")
+
+EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # an environment variable that kvstore dev sets for its nodes
+
+
+def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add a flag for each of SETTINGS. Values stay strings until `resolve` parses them."""
+    for setting in reversed(SETTINGS):
+        destination = setting.name.replace("-", "_")
+        if setting.repeatable:
+            add = click.option(
+                setting.flag,
+                destination,
+                metavar=setting.metavar,
+                help=setting.help,
+                multiple=True,
+                callback=lambda _context, _option, values: ",".join(values) if values else None,
+            )
+        elif setting.metavar:
+            add = click.option(setting.flag, destination, metavar=setting.metavar, help=setting.help)
+        else:
+            add = click.option(setting.flag, destination, is_flag=True, default=None, help=setting.help)
+        function = add(function)
+    return function
+
+
+@click.command(
+    epilog="Flags can also be set in the environment (--max-value-bytes: KVSTORE_MAX_VALUE_BYTES) or in the --config "
+    "file (max-value-bytes = 4096). Flags override the environment, which overrides the file.\n\n"
+    "\b\nExamples:\n"
+    "  a single-node cluster\n"
+    "    kvstore serve --name n1 --data ./n1\n"
+    "  bootstrap three nodes (repeat on n2 and n3 with their names and addresses)\n"
+    "    kvstore serve --name n1 --data /var/lib/kvstore --listen 10.0.0.1:7001 \\\n"
+    "      --cluster-secret-file /etc/kvstore/secret \\\n"
+    "      --initial-cluster n1=10.0.0.1:7001,n2=10.0.0.2:7001,n3=10.0.0.3:7001\n"
+    "  join an existing cluster\n"
+    "    kvstore serve --name n4 --data /var/lib/kvstore --listen 10.0.0.4:7001 \\\n"
+    "      --cluster-secret-file /etc/kvstore/secret --join 10.0.0.1:7001",
+)
+@click.option(
+    "--config",
+    "config_file",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="TOML configuration file, with flag names as keys.",
+)
+@_settings_options
+def serve(config_file: Path | None, **flags: Any) -> None:
+    """Run one node of the store."""
+    try:
+        if not __debug__:
+            raise StartRefused("python -O (PYTHONOPTIMIZE) disables assertions that protect the data: run without it")
+        settings = resolve(
+            flags={name.replace("_", "-"): value for name, value in flags.items()},
+            variables=os.environ,
+            config_file=config_file,
+        )
+        logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
+        for warning in settings.warnings:
+            log.warning(warning)
+        if os.environ.get(EXIT_WITH_STDIN):
+            threading.Thread(target=_exit_with_stdin, name="parent-watch", daemon=True).start()
+        code = _run(settings)
+    except StartRefused as refusal:
+        from kvstore.storage.os_limits import is_temporary
+
+        click.echo(f"kvstore: {refusal}", err=True)
+        code = os.EX_TEMPFAIL if is_temporary(refusal) else 2  # supervisors do not restart after 2
+    sys.exit(code)
+
+
+def _exit_with_stdin() -> None:
+    """Standard input is a pipe from `kvstore dev`, which closes however that process ends."""
+    while os.read(0, 1_024):
+        pass
+    os._exit(1)
+
+
+def _run(settings: ServeSettings) -> int:
+    from kvstore.api.http.open_files import prepare_open_files
+    from kvstore.storage.os_limits import explain_limit
+
+    prepare_open_files()
+    try:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            return runner.run(run_node(settings))
+    except (OSError, MemoryError, RuntimeError) as error:
+        if limit := explain_limit(error, settings.config.data):
+            raise StartRefused(limit) from error
+        raise
+
+
+async def run_node(settings: ServeSettings) -> int:
+    """Start, serve, stop. Gives the exit code; raises StartRefused."""
+    from kvstore.node import Node
+    from kvstore.system.collector import Collector
+
+    node = Node(replace(settings.config, cluster_secrets=with_bom_variants(settings.config.cluster_secrets)))
+    asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
+    stop = asyncio.Event()
+    _on_signals(stop)
+    if settings.secret_file or settings.root_token_file or settings.config.tls_cert:
+        _on_hangup(node, settings.secret_file, settings.root_token_file)
+    stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
+    starting = asyncio.create_task(node.start(), name="start")
+    try:
+        await _first_of(starting, stop_requested, node.fatal)
+        if node.fatal.done():
+            await _die(node, settings.config.data)
+        if starting.done():
+            starting.result()
+            Collector(node.metrics).begin()
+            log.info("serving", extra={"address": settings.config.advertise_address})
+            await _first_of(stop_requested, node.fatal)
+            if node.fatal.done():
+                await _die(node, settings.config.data)
+            await node.stop()
+        else:
+            starting.cancel()  # start() cleans up when cancelled
+            await asyncio.wait([starting])
+        log.info("stopped")
+        return 0
+    finally:
+        stop_requested.cancel()
+
+
+async def _first_of(*futures: asyncio.Future[Any]) -> None:
+    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _on_unhandled(node: Node, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Handle an exception that escaped from a callback or task."""
+    loop.default_exception_handler(context)
+    error = context.get("exception")
+    # A failed asyncio protocol only loses its connection; the node code it calls has its own fail-stop guard.
+    if isinstance(error, AssertionError | StorageFault) and "protocol" not in context:
+        node.on_fatal(error)
+
+
+async def _die(node: Node, data: Path) -> NoReturn:
+    """Exit immediately after a failed fsync or assertion, because a graceful stop could write more data.
+
+    A node rejected by its cluster instead stops cleanly and raises StartRefused.
+    """
+    from kvstore.storage.os_limits import explain_limit
+
+    error = node.fatal.result()
+    if isinstance(error, StartRefused):
+        await node.stop()
+        raise error
+    log.critical("fatal error, exiting", exc_info=None if explain_limit(error, data) else error)
+    logging.shutdown()
+    os._exit(1)
+
+
+def _on_signals(stop: asyncio.Event) -> None:
+    def on_signal(number: signal.Signals) -> None:
+        if stop.is_set():
+            log.warning("second signal: exiting immediately", extra={"signal": number.name})
+            logging.shutdown()
+            os._exit(128 + number)
+        log.info("stopping", extra={"signal": number.name})
+        stop.set()
+
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal, number)
+
+
+def _on_hangup(node: Node, secret_file: Path | None, root_token_file: Path | None) -> None:
+    def on_hangup() -> None:
+        if node.tls is not None:
+            node.tls.request_reload()
+        if root_token_file is not None:
+            reload_root_tokens(root_token_file, node.set_root_tokens)
+        if secret_file is None:
+            return
+        try:
+            secrets = read_secrets(secret_file, log.warning)
+        except ValueError as error:
+            log.error("cluster secret not reloaded, keeping the current one: %s", error)
+            return
+        node.set_secrets(with_bom_variants(secrets))
+        log.info("cluster secret reloaded", extra={"file": str(secret_file), "accepted": len(secrets)})
+
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_hangup)

@@ -1,0 +1,144 @@
+"""`kvstore worker`: executes workflows until it receives a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import click
+from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
+
+from kvstore.base.config import split_address
+from kvstore.base.errors import KVError, StartRefused
+from kvstore.cli import failure
+from kvstore.cli.durations import parse_seconds, parse_ttl
+from kvstore.cli.server import logs
+from kvstore.cli.server.worker_modules import load_workflows
+from kvstore.cli.target import new_event_loop, target_of, target_options
+from kvstore.client import Client
+from kvstore.workflows.errors import PayloadError
+from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
+
+EXIT_SECONDS = 1.0
+
+log = logging.getLogger("kvstore.workflows.worker")
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("modules", metavar="MODULE...", nargs=-1, required=True)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, CONCURRENCY_MAX),
+    default=CONCURRENCY,
+    metavar="N",
+    help="Runs to execute at once. Waiting runs do not count.",
+)
+@click.option(
+    "--lease-ttl",
+    type=parse_ttl,
+    default=f"{LEASE_SECONDS:g}s",
+    metavar="DURATION",
+    help="Time until other workers take over if this one dies.",
+)
+@click.option(
+    "--shutdown-timeout",
+    type=parse_seconds,
+    default=f"{SHUTDOWN_SECONDS:g}s",
+    metavar="DURATION",
+    help="Time for running steps to finish after SIGTERM or Ctrl-C.",
+)
+@click.option("--metrics-listen", metavar="HOST:PORT", help="Serve Prometheus metrics, without authentication.")
+@click.option(
+    "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", help="Verbosity."
+)
+@functools.partial(target_options, outermost=True)
+def worker(modules: tuple[str, ...], metrics_listen: str | None, log_level: str, **options: Any) -> None:
+    """Execute the workflows of one or more Python modules.
+
+    MODULE is a name such as shop.orders, looked up in the current directory first, or the path of a file. The worker
+    serves every @workflow function that it defines or imports by name. Logs go to stderr, as JSON with -o json.
+
+    SIGTERM or Ctrl-C lets running steps finish, and hands the runs to other workers. A second signal ends the wait.
+    """
+    target = target_of(click.get_current_context())
+    workflows = [workflow for module in modules for workflow in load_workflows(module)]
+    try:
+        with ExitStack() as stack:
+            kv = target.client()
+            try:
+                instance = Worker(kv, workflows, **options)
+            except (ValueError, PayloadError) as error:
+                raise click.UsageError(str(error)) from None
+            if not logging.getLogger().handlers:  # a module may have configured logging
+                logs.configure(node="worker", form=target.output, level=log_level)
+            if metrics_listen is not None:
+                stack.enter_context(_metrics_server(metrics_listen, instance.metrics))
+            stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).run(_serve(kv, instance))
+            _limit_exit()
+    except (KVError, failure.CommandFailed) as error:
+        failed = failure.from_error(error) if isinstance(error, KVError) else error
+        click.echo(failed.line().replace("kvctl", "kvstore worker", 1), err=True)
+        sys.exit(failed.exit_code)
+
+
+async def _serve(kv: Client, instance: Worker[Client]) -> None:
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    first, second = loop.create_future(), loop.create_future()
+    started = False
+
+    def on_signal() -> None:
+        if not started:
+            task.cancel()
+        elif not second.done():
+            (second if first.done() else first).set_result(None)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        with suppress(NotImplementedError):  # on Windows, asyncio cancels this task on Ctrl-C
+            loop.add_signal_handler(number, on_signal)
+    with suppress(asyncio.CancelledError):
+        async with kv, instance:
+            started = True
+            await first
+            log.info("stopping after the steps in progress")
+            # A cancellation inside the block would begin the wait for the steps, so it must come after this point.
+            second.add_done_callback(lambda _: task.cancel())
+    log.info("stopped")
+
+
+@contextmanager
+def _metrics_server(address: str, registry: CollectorRegistry) -> Iterator[None]:
+    ProcessCollector(registry=registry)
+    try:
+        host, port = split_address(address)
+        server, _ = start_http_server(port, host, registry)
+    except (StartRefused, OSError, UnicodeError) as error:
+        raise click.BadParameter(str(error), param_hint="--metrics-listen") from None
+    log.info("serving metrics at http://%s:%d/metrics", address.rpartition(":")[0], server.server_port)
+    with server:
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def _limit_exit() -> None:
+    """Python waits for all threads at exit, and the thread of an abandoned step cannot be interrupted."""
+
+    def force() -> None:
+        if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
+            with suppress(OSError, ValueError):
+                sys.stdout.flush()
+            os._exit(0)
+
+    timer = threading.Timer(EXIT_SECONDS, force)
+    timer.daemon = True
+    timer.start()

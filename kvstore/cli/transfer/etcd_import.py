@@ -1,0 +1,220 @@
+"""`kvctl import --from-etcd`: copies a live etcd at one revision. operations/imports.py describes the steps.
+
+Invariant: keys are stored in order, one request at a time, so the shard's last key is the point to resume from.
+Invariant: no lease's TTL starts before the key counts have been compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import io
+import time
+from collections.abc import Iterator, Sequence
+from urllib.parse import quote
+
+import aiohttp
+import click
+import msgspec
+
+from kvstore.base.errors import KVError
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import Progress
+from kvstore.cli.records import readable
+from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.rest import describe, read_answer
+from kvstore.cli.shard_routes import field_bytes
+from kvstore.cli.target import Target
+from kvstore.cli.transfer.etcd_options import EtcdOptions
+from kvstore.cli.transfer.etcd_source import EtcdSource, SourceKey, open_source
+from kvstore.client.keys import range_of
+from kvstore.operations import Item
+from kvstore.operations.imports import Action, ImportStep
+from kvstore.operations.leases import LEASE_PAGE_MAX
+
+ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
+BATCH_BYTES = 1 * MIB
+REQUEST_SECONDS = 30.0
+PATIENCE_SECONDS = 60.0  # how long one step is repeated
+RETRY_SECONDS = 0.2
+ENDED_TTL_MS = 1  # for a lease that had keys at the copied revision but has ended since
+_FINAL = ("INVALID", "TOO_LARGE", "FORBIDDEN", "UNAUTHENTICATED", "DISK_FULL", "BAD_RESPONSE")
+
+
+class Migration:
+    def __init__(self, target: Target, session: aiohttp.ClientSession, source: EtcdSource, prefix: bytes) -> None:
+        self._target = target
+        self._session = session
+        self._endpoints = list(target.endpoints)
+        self._source = source
+        self._start, self._end = range_of(prefix or None, None, None)
+        self._identity = ""
+        self._start_over = f"delete the keyspace (kvctl keyspaces delete {target.keyspace}) and import again"
+        self._leases: set[int] = set()  # granted by this run
+        self._revision = 0
+
+    async def run(self, *, resume: bool) -> dict[str, int]:
+        """Raises CommandFailed."""
+        header = (await self._source.count(self._start, self._end)).header
+        self._identity = hashlib.sha256(b"%d/%b" % (header.cluster_id, self._start)).hexdigest()
+        self._revision = header.revision
+        await _ensure_keyspace(self._target, create=not resume)
+        try:
+            self._revision, last_key = await self._step("resume" if resume else "begin")
+        except CommandFailed as failed:
+            if failed.code != "INVALID":
+                raise
+            other = "use another --keyspace" if resume else "use --resume after an interruption, or another --keyspace"
+            raise CommandFailed("REFUSED", failed.message, hint=other) from None
+        try:
+            return await self._complete(last_key)
+        except KVError as error:
+            raise self._stopped(failure.from_error(error, reading=True)) from None
+        except CommandFailed as failed:
+            raise self._stopped(failed) from None
+        except asyncio.CancelledError:
+            raise self._stopped(
+                CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
+            ) from None
+
+    async def _complete(self, last_key: bytes) -> dict[str, int]:
+        expected = await self._copy(last_key) if self._revision else None
+        async with self._target.client() as client:
+            keys, leases = await client.count(), len(await client.leases())
+        if expected not in (None, keys):
+            message = f"etcd had {expected:,} keys at revision {self._revision}, but the keyspace has {keys:,}"
+            raise CommandFailed("MISMATCH", message)
+        latest = (await self._source.count(self._start, self._end)).header.revision
+        revision, cursor = await self._step("finish")
+        while cursor:
+            _, cursor = await self._step("finish", key=cursor)
+        return {"imported": keys, "leases": leases, "revision": revision, "source_revision": latest}
+
+    def _stopped(self, failed: CommandFailed) -> CommandFailed:
+        if failed.code == "COMPACTED":
+            failed.message = f"etcd compacted revision {self._revision} before the copy was finished"
+            failed.hint = f"pause compaction in etcd and its clients, then {self._start_over}"
+        elif failed.code in ("INVALID", "TOO_LARGE", "MISMATCH"):
+            failed.hint = f"remove the cause, then {self._start_over}"
+        else:
+            failed.hint = "; ".join(filter(None, (failed.hint.rstrip("."), "continue with --resume")))
+        failed.message = f"{failed.message.rstrip('.')}; keyspace {self._target.keyspace} is incomplete"
+        return failed
+
+    async def _copy(self, last_key: bytes) -> int:
+        """Copy the leases, and the keys after `last_key`. Returns the number of all keys in the source."""
+        total = (await self._source.count(self._start, self._end, self._revision)).count
+        leases = [] if self._start else await self._source.lease_ids()
+        for first in range(0, len(leases), LEASE_PAGE_MAX):
+            await self._step("copy", grants=await self._grants(leases[first : first + LEASE_PAGE_MAX]))
+        with Progress("importing", total_keys=total) as progress:
+            while True:
+                page = await self._source.page(last_key + b"\0" if last_key else self._start, self._end, self._revision)
+                for batch in _batches(page.kvs):
+                    await self._store(batch)
+                    last_key = batch[-1].key
+                    progress.advance(keys=len(batch), position=0)
+                if not page.more:
+                    return total
+
+    async def _store(self, batch: list[SourceKey]) -> None:
+        grants = await self._grants([one.lease for one in batch])
+        try:
+            await self._step("copy", records=batch, grants=grants)
+        except CommandFailed as failed:
+            if failed.code == "TOO_LARGE" and len(batch) == 1:
+                failed.message = f"key {readable(batch[0].key)}: {failed.message}"
+            raise
+
+    async def _grants(self, leases: list[int]) -> list[tuple[int, int]]:
+        new = sorted(set(leases) - self._leases - {0})
+        self._leases.update(new)
+        seconds = await self._source.granted_seconds(new)
+        return [(lease, 1_000 * ttl or ENDED_TTL_MS) for lease, ttl in zip(new, seconds, strict=True)]
+
+    async def _step(
+        self,
+        action: Action,
+        *,
+        key: bytes = b"",
+        records: Sequence[SourceKey] = (),
+        grants: Sequence[tuple[int, int]] = (),
+    ) -> tuple[int, bytes]:
+        """Every step is idempotent, so it is repeated on the next node even if its outcome is unknown."""
+        items = [Item(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in records]
+        step = ImportStep(action, self._identity, [one.lease for one in records], list(grants))
+        body = msgspec.msgpack.encode((key, self._revision, items, None, None, [], step))
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while True:
+            try:
+                return await self._post(body)
+            except CommandFailed as failed:
+                if failed.code in _FINAL or time.monotonic() > deadline:
+                    raise
+            self._endpoints.append(self._endpoints.pop(0))
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _post(self, body: bytes) -> tuple[int, bytes]:
+        url = f"{self._endpoints[0]}/v1/restore/{quote(self._target.keyspace, safe='')}"
+        headers = {"Content-Type": "application/msgpack"}
+        try:
+            async with self._session.post(url, data=io.BytesIO(body), headers=headers) as response:
+                answer = await read_answer(response, reading=False)
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            raise CommandFailed("UNREACHABLE", f"no answer from {url}: {describe(error)}") from None
+        return answer["revision"], field_bytes(answer, "end")
+
+
+def _batches(keys: list[SourceKey]) -> Iterator[list[SourceKey]]:
+    """A value above BATCH_BYTES is sent alone."""
+    batch: list[SourceKey] = []
+    size = 0
+    for one in keys:
+        if len(one.key) > LONG_KEY_BYTES_MAX:
+            message = f"the key that starts with {readable(one.key[:80])} has {len(one.key):,} bytes"
+            raise CommandFailed("TOO_LARGE", f"{message}; at most {LONG_KEY_BYTES_MAX:,} are allowed")
+        added = len(one.key) + len(one.value)
+        if batch and (size + added > BATCH_BYTES or len(batch) == RESTORE_RECORDS_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(one)
+        size += added
+    if batch:
+        yield batch
+
+
+async def _ensure_keyspace(target: Target, *, create: bool) -> None:
+    name = target.keyspace
+    async with target.rest(seconds=PATIENCE_SECONDS) as rest:
+        row = next((row for row in await rest.get("/v1/keyspaces") if row["name"] == name), None)
+        if row is None and create:
+            await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", {"kind": "etcd"})
+        elif row is None:
+            raise CommandFailed("REFUSED", f"keyspace {name} does not exist", hint="leave out --resume")
+        elif row.get("kind") != "etcd":
+            raise CommandFailed("REFUSED", f"keyspace {name} is not an etcd keyspace", hint="use another --keyspace")
+
+
+async def import_etcd(target: Target, options: EtcdOptions) -> None:
+    if target.keyspace == DEFAULT_KEYSPACE_NAME:  # which is never an etcd keyspace
+        target = dataclasses.replace(target, keyspace=ETCD_KEYSPACE)
+    begun, timeout = time.monotonic(), target.timeout or REQUEST_SECONDS
+    async with (
+        open_source(options, timeout) as source,
+        target.rest().session(timeout=aiohttp.ClientTimeout(total=timeout)) as session,
+    ):
+        done = await Migration(target, session, source, options.prefix or b"").run(resume=options.resume)
+    seconds = time.monotonic() - begun
+    if target.json:
+        print_json({"keyspace": target.keyspace, **done, "seconds": round(seconds, 3)})
+        return
+    click.echo(
+        f"imported {counted(done['imported'], 'key')} and {counted(done['leases'], 'lease')} "
+        f"at revision {done['revision']} into keyspace {target.keyspace} in {seconds:.1f} s"
+    )
+    if done["source_revision"] > done["revision"]:
+        note(f"warning: etcd is now at revision {done['source_revision']}; its later writes were not copied")
