@@ -56,7 +56,7 @@ async def test_a_stream_that_can_not_go_on_says_why(api: Served, error: Exceptio
     assert response.status == 200
     last = list(FrameReader().feed(body))[-1]
     assert last.kind is Kind.FAILED
-    assert (str(error) or "timed out: less than 64 MiB were sent in 600 s") == last.body.decode()
+    assert (str(error) or "timed out: less than 16 MiB were sent in 600 s") == last.body.decode()
     with pytest.raises(BackupDamaged):
         check(body)
     assert api.admin.backups.opened == 0
