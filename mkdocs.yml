@@ -42,7 +42,6 @@ nav:
       - installing.md
       - tutorial.md
       - concepts.md
-      - faq.md
       - client.md
       - watch.md
       - transactions.md
@@ -50,7 +49,7 @@ nav:
       - recipes.md
       - queues.md
       - workflows.md
-      - simulation.md
+      - testing-applications.md
       - etcd.md
       - operations.md
       - security.md
@@ -59,7 +58,7 @@ nav:
       - upgrades.md
       - import-export.md
       - backup.md
-      - tenants.md
+      - keyspaces.md
       - consistency-check.md
       - recovery.md
   - Reference:

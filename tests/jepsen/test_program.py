@@ -208,7 +208,8 @@ def test_bad_options(options) -> None:
         jepsen.simulate(lambda _: asyncio.sleep(0), **options)
 
 
-EXAMPLES = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/simulation.md").read_text(), re.M | re.S)
+GUIDE = (ROOT / "docs/testing-applications.md").read_text()
+EXAMPLES = re.findall(r"^```python\n(.*?)^```$", GUIDE, re.M | re.S)
 
 
 @pytest.mark.slow

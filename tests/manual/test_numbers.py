@@ -38,7 +38,6 @@ FIGURES = [
     ("README.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
     ("README.md", "retry", limits.SESSION_WINDOW_MS),
     ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
-    ("docs/faq.md", "keys", limits.KEY_BYTES_MAX),
     ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
     ("docs/upgrades.md", "clean stop", FORMAT_VERSION_AT_REST),
     ("docs/operations.md", "--rate", RATE_MIB * MIB),

@@ -26,7 +26,7 @@ needs_tools = pytest.mark.skipif(
 
 @needs_tools
 def test_the_samples_of_the_manual_work_as_they_stand(tmp_path: Path) -> None:
-    tutorial, questions = samples("tutorial.md"), samples("faq.md")
+    tutorial, questions = samples("tutorial.md"), samples("concepts.md")
     assert {step.language for step in tutorial} == {"sh", "python"}
     assert sum(step.output is not None for step in tutorial) >= 6
     assert questions
