@@ -52,6 +52,8 @@ nav:
       - testing-applications.md
       - etcd.md
       - operations.md
+      - alerts.md
+      - limits.md
       - security.md
       - dashboard.md
       - failures.md
@@ -77,8 +79,7 @@ nav:
       - state.md
       - storage.md
       - placement.md
-      - hibernation.md
       - peers.md
       - gossip.md
-      - testing.md
+      - fault-testing.md
       - contributing.md

@@ -1,5 +1,5 @@
-# Alert rules for kvstore. Each `runbook` annotation names a section of docs/operations.md.
-# See docs/operations.md#alerts to turn them into links to your copy of the manual.
+# Alert rules for kvstore. Each `runbook` annotation names a section of docs/alerts.md.
+# See docs/alerts.md to turn them into links to your copy of the manual.
 # Severity: page = users are affected, or will be after one more failure; warn = investigate today.
 groups:
   - name: kvstore
@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: "{{ $value }} member(s) of the cluster are down"
           description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
-          runbook: docs/operations.md#kvstorenodedown
+          runbook: docs/alerts.md#kvstorenodedown
 
       - alert: KvstoreNodeNotScraped
         expr: up{job="kvstore"} == 0
@@ -20,7 +20,7 @@ groups:
         annotations:
           summary: "Prometheus can't reach {{ $labels.instance }}"
           description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
-          runbook: docs/operations.md#kvstorenodenotscraped
+          runbook: docs/alerts.md#kvstorenodenotscraped
 
       - alert: KvstoreNoLeader
         expr: kvstore_shards{kind="leaderless"} > 0
@@ -29,7 +29,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees no leader for {{ $value }} shard(s)"
           description: "Elections take about two seconds, so quorum is lost or this node is partitioned. It cannot serve writes or linearizable reads for these shards."
-          runbook: docs/operations.md#kvstorenoleader
+          runbook: docs/alerts.md#kvstorenoleader
 
       - alert: KvstoreLeaderChanges
         expr: >-
@@ -40,7 +40,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} leader changes per shard in 15 minutes"
           description: "Each change briefly pauses the shard's writes. Check for network problems, event loop or disk stalls, and restarting nodes."
-          runbook: docs/operations.md#kvstoreleaderchanges
+          runbook: docs/alerts.md#kvstoreleaderchanges
 
       - alert: KvstoreReplicaStopped
         expr: kvstore_raft_groups{role="failed"} > 0
@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} were stopped"
           description: "Applying an entry failed, or stored data is corrupt. The shard continues on its other replicas."
-          runbook: docs/operations.md#kvstorereplicastopped
+          runbook: docs/alerts.md#kvstorereplicastopped
 
       - alert: KvstoreReplicasInconsistent
         expr: max by (job) (kvstore_inconsistent_shards) > 0
@@ -58,7 +58,7 @@ groups:
         annotations:
           summary: "Replicas of a shard hold different data"
           description: "A consistency check failed and none has passed for 10 minutes. Reads may return wrong results."
-          runbook: docs/operations.md#kvstorereplicasinconsistent
+          runbook: docs/alerts.md#kvstorereplicasinconsistent
 
       - alert: KvstoreReplicaRebuilt
         expr: increase(kvstore_consistency_rebuilds_total[1h]) > 0
@@ -67,7 +67,7 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} differed from the majority"
           description: "It is rebuilt automatically. Find the cause: it may have served wrong results."
-          runbook: docs/operations.md#kvstorereplicarebuilt
+          runbook: docs/alerts.md#kvstorereplicarebuilt
 
       - alert: KvstoreUnderReplicated
         expr: max by (job) (kvstore_placement_shards{kind="under_replicated"}) > 0
@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: "{{ $value }} shard(s) have been under-replicated for 10 minutes"
           description: "By default, replicas are replaced after their node has been down for five minutes. This requires a live node that does not already hold the shard."
-          runbook: docs/operations.md#kvstoreunderreplicated
+          runbook: docs/alerts.md#kvstoreunderreplicated
 
       - alert: KvstoreFsyncSlow
         expr: >-
@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "Log fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} (p99 or oldest pending write)"
           description: "Every write waits for an fsync on a majority of its shard's replicas."
-          runbook: docs/operations.md#kvstorefsyncslow
+          runbook: docs/alerts.md#kvstorefsyncslow
 
       - alert: KvstoreDiskNearlyFull
         expr: kvstore_disk_bytes{kind="free"} / ignoring (kind) kvstore_disk_bytes{kind="size"} < 0.15
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} free disk space"
           description: "Below 5% (or 1 GiB), the node rejects writes and transfers its leaderships."
-          runbook: docs/operations.md#kvstoredisknearlyfull
+          runbook: docs/alerts.md#kvstoredisknearlyfull
 
       - alert: KvstoreDiskFull
         expr: kvstore_disk_full == 1
@@ -105,7 +105,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting writes: its disk is full"
           description: "If all replicas of a shard are on full disks, its writes fail with DISK_FULL. Deletes still work."
-          runbook: docs/operations.md#kvstorediskfull
+          runbook: docs/alerts.md#kvstorediskfull
 
       - alert: KvstoreApplyLag
         expr: kvstore_raft_apply_lag_entries{kind="max"} > 1000
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} is {{ $value }} committed entries behind"
           description: "It is slow to apply entries. Its stale reads lag, and it must catch up before it can serve as leader."
-          runbook: docs/operations.md#kvstoreapplylag
+          runbook: docs/alerts.md#kvstoreapplylag
 
       - alert: KvstoreLoopStall
         expr: >-
@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "The event loop on {{ $labels.instance }} stalled for over 0.25 s, {{ $value | humanize }} times in 5 minutes"
           description: "The node serves nothing during a stall. After one second, followers start elections."
-          runbook: docs/operations.md#kvstoreloopstall
+          runbook: docs/alerts.md#kvstoreloopstall
 
       - alert: KvstoreClockOff
         expr: abs(kvstore_clock_seconds - timestamp(kvstore_clock_seconds)) > 1
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: "The clock on {{ $labels.instance }} differs from Prometheus by {{ $value | humanizeDuration }}"
           description: "Consistency is not affected. Beyond 5 s of skew, new sessions may be rejected until shard timestamps catch up."
-          runbook: docs/operations.md#kvstoreclockoff
+          runbook: docs/alerts.md#kvstoreclockoff
 
       - alert: KvstoreCertificateExpiring
         expr: kvstore_tls_expiry_seconds < 1209600
@@ -143,7 +143,7 @@ groups:
         annotations:
           summary: "The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Once it expires, clients and peers cannot connect to the node."
-          runbook: docs/operations.md#kvstorecertificateexpiring
+          runbook: docs/alerts.md#kvstorecertificateexpiring
 
       - alert: KvstoreOverloaded
         expr: sum by (job, instance) (rate(kvstore_raft_proposals_dropped_total[5m])) > 0
@@ -152,7 +152,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting {{ $value | humanize }} commands per second with OVERLOADED"
           description: "The write rate exceeds the capacity of its disk, peers or event loop."
-          runbook: docs/operations.md#kvstoreoverloaded
+          runbook: docs/alerts.md#kvstoreoverloaded
 
       - alert: KvstoreHeavyKeyspace
         expr: >-
@@ -166,7 +166,7 @@ groups:
         annotations:
           summary: "Work is being shed, and the heaviest keyspace is {{ $labels.keyspace }}, at a cost of {{ $value | humanize }} per second"
           description: "Callers must wait and retry. Work that a keyspace's own rate limit refuses does not raise this alert."
-          runbook: docs/operations.md#kvstoreheavykeyspace
+          runbook: docs/alerts.md#kvstoreheavykeyspace
 
       - alert: KvstoreKeyGroupLarge
         expr: max by (job) (kvstore_key_group_bytes{kind="largest"}) > 0
@@ -175,7 +175,7 @@ groups:
         annotations:
           summary: "A key group holds {{ $value | humanize1024 }}B, and can't be split"
           description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
-          runbook: docs/operations.md#kvstorekeygrouplarge
+          runbook: docs/alerts.md#kvstorekeygrouplarge
 
       - alert: KvstoreSlowRequests
         expr: sum by (job, instance) (rate(kvstore_slow_requests_total[5m])) > 1
@@ -184,4 +184,4 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} slow requests per second on {{ $labels.instance }}"
           description: "The node's log shows where they spent their time."
-          runbook: docs/operations.md#kvstoreslowrequests
+          runbook: docs/alerts.md#kvstoreslowrequests

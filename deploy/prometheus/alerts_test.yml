@@ -51,7 +51,7 @@ tests:
             exp_annotations:
               summary: "1 member(s) of the cluster are down"
               description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
-              runbook: docs/operations.md#kvstorenodedown
+              runbook: docs/alerts.md#kvstorenodedown
       - alertname: KvstoreNodeNotScraped
         eval_time: 150s
         exp_alerts:
@@ -59,7 +59,7 @@ tests:
             exp_annotations:
               summary: "Prometheus can't reach n3"
               description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
-              runbook: docs/operations.md#kvstorenodenotscraped
+              runbook: docs/alerts.md#kvstorenodenotscraped
 
   - name: no leader
     interval: 10s
@@ -226,7 +226,7 @@ tests:
             exp_annotations:
               summary: "A key group holds 80MiB, and can't be split"
               description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
-              runbook: docs/operations.md#kvstorekeygrouplarge
+              runbook: docs/alerts.md#kvstorekeygrouplarge
 
   - name: a repaired inconsistency warns, and a lasting one pages
     interval: 1m

@@ -15,7 +15,7 @@ from jepsen.bugs.search import Verdict
 from jepsen.sim.plan import Excerpt
 
 FILE = Path(__file__).parent / "hints.json"
-DOCS = Path(__file__).parent.parent.parent / "docs" / "testing.md"
+DOCS = Path(__file__).parent.parent.parent / "docs" / "fault-testing.md"
 BEGIN, END = "<!-- bugs: written by `make bugs` -->\n", "<!-- end of bugs -->\n"
 HEAD = f"{'bug':26} {'layer':6} {'workload | nemeses':72} {'seed':>6} {'operations':>10} {'seconds':>8}  by"
 
@@ -61,7 +61,7 @@ def table() -> str:
 
 
 def write_docs() -> None:
-    """Update the table in docs/testing.md, if this is a source checkout."""
+    """Update the table in docs/fault-testing.md, if this is a source checkout."""
     if not DOCS.exists():
         return
     before, begin, rest = DOCS.read_text().partition(BEGIN)

@@ -83,23 +83,23 @@ def test_each_rule_fires_when_it_should_and_not_before() -> None:
 @pytest.mark.parametrize("alert", ALERT_NAMES)
 def test_each_rule_has_a_runbook(alert: str) -> None:
     """The section exists, and the rule names it."""
-    assert f"runbook: docs/operations.md#{alert.lower()}\n" in ALERTS
-    assert f"\n### {alert}\n" in (ROOT / "docs" / "operations.md").read_text()
+    assert f"runbook: docs/alerts.md#{alert.lower()}\n" in ALERTS
+    assert f"\n## {alert}\n" in (ROOT / "docs" / "alerts.md").read_text()
 
 
 def test_runbooks_become_links(tmp_path: Path) -> None:
     """By the command that the page has."""
-    (command,) = re.findall(r"^sed -i .*runbook.*$", (ROOT / "docs" / "operations.md").read_text(), re.MULTILINE)
+    (command,) = re.findall(r"^sed -i .*runbook.*$", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
     rules = tmp_path / "deploy" / "prometheus" / "alerts.yml"
     rules.parent.mkdir(parents=True)
     rules.write_text(ALERTS)
     subprocess.run(shlex.split(command), cwd=tmp_path, check=True)
-    links = re.findall(r"^ +runbook_url: https://[\w.]+/operations\.html#(\w+)$", rules.read_text(), re.MULTILINE)
+    links = re.findall(r"^ +runbook_url: https://[\w.]+/alerts\.html#(\w+)$", rules.read_text(), re.MULTILINE)
     assert links == [name.lower() for name in ALERT_NAMES]
 
 
 def test_each_runbook_belongs_to_a_rule() -> None:
-    assert re.findall(r"\n### (Kvstore\w+)\n", (ROOT / "docs" / "operations.md").read_text()) == ALERT_NAMES
+    assert re.findall(r"\n## (Kvstore\w+)\n", (ROOT / "docs" / "alerts.md").read_text()) == ALERT_NAMES
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ PAGE_HEAD = """# Metrics
 Every node serves these metrics at `GET /metrics`. The number of series does not grow with keys, clients or shards.
 Workflow metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
 their own, since the alert rules treat every target of the job `kvstore` as a node.
-`deploy/` has Grafana dashboards and [alert rules](operations.md#alerts).
+`deploy/` has Grafana dashboards and [alert rules](alerts.md).
 `pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
 
 | name | type | labels | meaning |

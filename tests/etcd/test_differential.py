@@ -1,7 +1,7 @@
 """Sends the same random requests to etcd and to a three-node cluster, and compares the whole responses.
 
-`normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference. docs/testing.md lists
-them.
+`normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference.
+docs/fault-testing.md lists them.
 """
 
 import collections

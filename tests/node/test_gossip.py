@@ -180,7 +180,7 @@ async def test_a_death_is_evidence_only_while_it_is_believed_and_nobody_is_conne
 
 
 async def test_the_secret_is_changed_under_load_and_nobody_is_lost() -> None:
-    """As docs/operations.md tells it; after each step a node is restarted, which has to be let in by the others."""
+    """As docs/security.md tells it; after each step a node is restarted, which has to be let in by the others."""
     async with LocalCluster(nodes=3, cluster_secrets=(OLD,), **QUICK) as cluster, cluster.client() as kv:
         await all_alive(cluster)
         load = Load(kv)

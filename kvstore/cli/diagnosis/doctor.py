@@ -129,7 +129,7 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 f"kvctl status  # roles of shard {shards[0].id} on its nodes",
                 "kvctl members  # check connectivity",
-                "if it persists: KvstoreNoLeader in docs/operations.md",
+                "if it persists: KvstoreNoLeader in docs/alerts.md",
             ],
         )
 
@@ -145,7 +145,7 @@ def _cut_off(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"{name} knows no leader of shard {shards[0]}{_and_others(len(shards) - 1)}",
                 why="an election takes 1 to 2 seconds; if this persists, the node cannot reach the other replicas",
-                next=["kvctl members  # check connectivity", "if it persists: KvstoreNoLeader in docs/operations.md"],
+                next=["kvctl members  # check connectivity", "if it persists: KvstoreNoLeader in docs/alerts.md"],
             )
 
 
@@ -224,7 +224,7 @@ def _inconsistent(evidence: Evidence) -> Iterator[Finding]:
             level=BAD,
             what=f"the replicas of shard {shard} were inconsistent at index {report['index']}",
             why=why,
-            next=[f"kvctl check {shard}", "if it persists: KvstoreReplicasInconsistent in docs/operations.md"],
+            next=[f"kvctl check {shard}", "if it persists: KvstoreReplicasInconsistent in docs/alerts.md"],
         )
 
 
@@ -356,7 +356,7 @@ def _apply_lag(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"{name} has not applied {lag:,} committed entries of shard {shard}",
                 why="its stale reads lag, and it must catch up before it can serve as leader",
-                next=["KvstoreApplyLag in docs/operations.md"],
+                next=["KvstoreApplyLag in docs/alerts.md"],
             )
 
 

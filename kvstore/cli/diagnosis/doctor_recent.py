@@ -34,20 +34,20 @@ class Rule:
 RULES = (
     Rule(
         "replica_rebuilt", "rebuilds", WARNING, "replicas rebuilt because they differed from the majority",
-        "they may have served wrong results", "KvstoreReplicaRebuilt in docs/operations.md",
+        "they may have served wrong results", "KvstoreReplicaRebuilt in docs/alerts.md",
     ),
     Rule(
         "stall", "stalls", WARNING, "event loop stalls over 250 ms",
         "the node serves nothing during a stall; the usual cause is too little CPU",
-        "KvstoreLoopStall in docs/operations.md", above=5, seconds_min=SETTLED_SECONDS,
+        "KvstoreLoopStall in docs/alerts.md", above=5, seconds_min=SETTLED_SECONDS,
     ),
     Rule(
         "slow_requests", "slow_requests", WARNING, "slow requests",
-        "the node's log shows where they spent their time", "KvstoreSlowRequests in docs/operations.md", above=300,
+        "the node's log shows where they spent their time", "KvstoreSlowRequests in docs/alerts.md", above=300,
     ),
     Rule(
         "queues_full", "proposals_dropped", WARNING, "commands refused because a queue was full",
-        "writes exceeded the capacity of its disk, peers or event loop", "KvstoreOverloaded in docs/operations.md",
+        "writes exceeded the capacity of its disk, peers or event loop", "KvstoreOverloaded in docs/alerts.md",
     ),
     Rule(
         "connections_refused", "connections_refused", WARNING, "connections refused at the limit",
@@ -110,5 +110,5 @@ def leader_changes(evidence: Evidence) -> Iterator[Finding]:
             level=WARNING,
             what=f"{per_shard:.1f} leader changes per shard in the last {duration_text(seconds)}",
             why="each change pauses the shard's writes; the usual causes are the network, stalls and restarts",
-            next=["KvstoreLeaderChanges in docs/operations.md"],
+            next=["KvstoreLeaderChanges in docs/alerts.md"],
         )
