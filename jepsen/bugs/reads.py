@@ -39,12 +39,12 @@ BUGS = (
         seen="VoltDB 6.3 (Jepsen 2016): reads from the state of any replica",
         patches=(
             Edit(
-                "kvstore.replica.replica:Replica.add_read",
-                "if self.failed or self.state is None or not self.is_leader:",
-                "if self.state is not None and not self.failed and not self.is_leader:\n"
-                "                self._serve(request)\n"
+                "kvstore.replica.read_path:add_read",
+                "if replica.failed or replica.state is None or not replica.is_leader:",
+                "if replica.state is not None and not replica.failed and not replica.is_leader:\n"
+                "                _serve(replica, request)\n"
                 "                return None\n"
-                "            if self.failed or self.state is None:",
+                "            if replica.failed or replica.state is None:",
             ),
         ),
         world=Store("register", ("transfer", "slow", "restart", "partition-one"), _BY_ROUNDS),
@@ -102,10 +102,10 @@ BUGS = (
         seen="Redlock (Kleppmann 2016)",
         patches=(
             Edit(
-                "kvstore.replica.replica:Replica._answer_by_lease",
+                "kvstore.replica.read_path:_answer_by_lease",
                 "clock = environment.clock",
                 "real = environment.clock\n"
-                "    ahead = self.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"
+                "    ahead = replica.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"
                 "    clock = __import__('types').SimpleNamespace(boot_ms=lambda: real.wall_ms() - ahead)",
             ),
         ),

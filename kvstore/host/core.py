@@ -39,6 +39,7 @@ from kvstore.host.reads.rounds import ReadRounds, wants_round
 from kvstore.host.reads.shared_rounds import ALL_GROUPS
 from kvstore.host.rollback import RollbackGuard
 from kvstore.host.upkeep import Upkeep
+from kvstore.replica import read_path
 from kvstore.replica.apply import Applier
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -467,7 +468,7 @@ class HostCore:
                 break
             del environment.bulk_reading[group]
             replica = self.replicas[group]
-            replica.serve_bulk()
+            read_path.serve_bulk(replica)
             effects.touched.append(replica)
         self._bulk_paused_at = perf()
 

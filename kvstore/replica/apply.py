@@ -13,6 +13,7 @@ import logging
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, SLICE_SECONDS
 from kvstore.operations import Failure, Result
+from kvstore.replica import read_path
 from kvstore.replica.membership import changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
@@ -46,7 +47,7 @@ class Applier:
             replica.on_role_change()
         replica.committed += ready.committed
         if ready.read_states:
-            replica.on_read_states(ready.read_states, replica.environment.slow.iteration_ms)
+            read_path.on_read_states(replica, ready.read_states, replica.environment.slow.iteration_ms)
         self.apply_committed(replica)
 
     def apply_committed(self, replica: Replica) -> None:
@@ -64,7 +65,7 @@ class Applier:
                 if large and (seconds := environment.clock.perf() - began) > SLOW_ENTRY_SECONDS:
                     environment.large_seconds_left -= seconds
                 replica.raw.applied_to(committed.popleft().index)
-                replica.follow_locks()
+                read_path.follow_locks(replica)
         except (AssertionError, DamagedRecord) as error:
             applied = replica.state.applied_index if replica.state else 0
             logger.exception("group %d: apply failed after index %d; stopping the replica", replica.group, applied)
@@ -75,7 +76,7 @@ class Applier:
             return
         replica.note_held(held)
         if replica.reads.confirmed:
-            replica.serve_confirmed()
+            read_path.serve_confirmed(replica)
 
     def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
         """Return False if the entry has to wait for a merge source."""

@@ -23,6 +23,7 @@ from kvstore.replica.admission import Admission
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import ReadRequest, refusal
 from kvstore.state.reader import REPLY_TOO_LARGE, STEP_KEYS
+from kvstore.wire.stream import Refused
 
 HELD_BYTES_MAX = STREAM_REPLY_BYTES_MAX
 ITEM_BYTES = 32  # beside its key and value
@@ -63,14 +64,17 @@ class BulkReads:
     def step(
         self,
         keyspace: int,
-        read: Callable[[ReadRequest, Sequence[ReadOperation]], list[Result] | None],
+        read: Callable[[ReadRequest, Sequence[ReadOperation]], list[Result] | Refused],
         finish: Callable[[BulkRead], None],
     ) -> None:
-        """Execute the next part of the first frame. `read` returns None once it has refused the request."""
+        """Execute the next part of the first frame."""
         head = self.queue[0]
         request = head.request
         part = _next_part(request.operations, len(head.results))
-        if request.reply is not None and (results := read(request, part)) is not None:
+        results = None if request.reply is None else read(request, part)
+        if isinstance(results, Refused):
+            request.answer(results)
+        elif results is not None:
             size = sum(map(_size_of, results))
             self._environment.metrics.keyspace_cost[keyspace] += _work_of(results, size)
             head.results += results

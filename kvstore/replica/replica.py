@@ -1,12 +1,9 @@
 """One replica: a Raft core, the shard's state, and the requests waiting for them. Everything is synchronous.
 
-The router queues requests with `stage_write` and `add_read`. In each iteration the host calls `propose`, starts the
-Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
+The router queues writes with `stage_write`, and reads through read_path.py. In each iteration the host calls `propose`,
+starts the Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
-Invariant: range and shard epoch are checked when a write is staged and again when it is applied. A read checks them in
-           the same synchronous step that reads the value.
-Invariant: the leader lease is checked after the value is read, because the process may pause in between.
-Invariant: a shard frozen for a merge serves no reads: the target may already be accepting writes to its keys.
+Invariant: range and shard epoch are checked when a write is staged and again when it is applied.
 """
 
 from __future__ import annotations
@@ -15,25 +12,22 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 
-from kvstore.base.config import ReadMode
-from kvstore.base.errors import Code, DamagedRecord, TooLarge
+from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.limits import (
     COST_BYTES,
     DEADLINE_MS_MAX,
     FRAME_COST_MAX,
     OUTCOME_AHEAD_MS,
     OUTCOMES_AHEAD_MAX,
-    SERVE_SECONDS_MAX,
 )
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
-from kvstore.operations import Mutation, Put, ReadOperation, Result, first_key, traits
+from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
-from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
 from kvstore.replica.backlog import RENEWAL, lane_of
-from kvstore.replica.bulk_reads import BulkRead, BulkReads, is_bulk
+from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.feature_gate import check_features
@@ -43,8 +37,8 @@ from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
 from kvstore.replica.proposals import Proposals
-from kvstore.replica.read_queue import Reads, Round
-from kvstore.replica.requests import AdminRequest, Answer, ReadRequest, ReplyTo, WriteRequest, refusal
+from kvstore.replica.read_queue import Reads
+from kvstore.replica.requests import AdminRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
 from kvstore.replica.weighing import weigh
@@ -54,8 +48,8 @@ from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
-from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused, Results
-from raft import Entry, RaftError, RawNode, ReadState, Role, Status
+from kvstore.wire.stream import Mutate, Read, Refused, Results
+from raft import Entry, RaftError, RawNode, Role, Status
 
 logger = logging.getLogger(__name__)
 
@@ -121,7 +115,7 @@ class Replica:
             self.countdown = Countdown(state.timers, environment.clock)
             self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
-            self.follow_locks()
+            self.note_locks()
 
     # -- status -----------------------------------------------------------------------------------------------------
 
@@ -231,17 +225,17 @@ class Replica:
         leader = self.environment.address_of(self.leader_node)
         return route_of(state.descriptor, leader, self.raw.term, self.environment)
 
-    def _refuse_here(self, frame_id: int) -> Refused:
+    def refuse_here(self, frame_id: int) -> Refused:
         """UNAVAILABLE if this replica has stopped, otherwise NOT_LEADER with the known leader."""
         if self.failed:
             return refusal(frame_id, Code.UNAVAILABLE, f"this replica was stopped: {self.failed}")
         route = self.route()
         return refusal(frame_id, Code.NOT_LEADER, routes=() if route is None else (route,))
 
-    def _refuse_as_follower(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
-        """Like `_refuse_here`, with current routes added if the frame's shard epoch is stale. The code stays
+    def refuse_as_follower(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
+        """Like `refuse_here`, with current routes added if the frame's shard epoch is stale. The code stays
         NOT_LEADER, because the leader may have the stored result of a retry."""
-        refused = self._refuse_here(frame.id)
+        refused = self.refuse_here(frame.id)
         state = self.state
         if refused.code == Code.NOT_LEADER and state is not None and frame.version < state.descriptor.version:
             refused.routes = self._routes(state, operations)
@@ -269,7 +263,7 @@ class Replica:
         """Check and queue a frame of mutations, or refuse it definitely at once."""
         state, environment, count = self.state, self.environment, len(operations)
         if self.failed or self.raw.role != _LEADER or state is None:
-            reply(self._refuse_as_follower(frame, operations))
+            reply(self.refuse_as_follower(frame, operations))
             return None
         refused = None if state.are_simple(frame.version, operations) else self._check_frame(state, frame, operations)
         if refused is not None:
@@ -332,7 +326,7 @@ class Replica:
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
         """Queue a split or merge step, or refuse it definitely."""
         if self.failed or not self.is_leader or self.state is None:
-            reply(self._refuse_here(0))
+            reply(self.refuse_here(0))
             return None
         version = self.environment.cluster_version
         if isinstance(admin, PrepareMerge) and not version.allows(Feature.MERGE):  # later merge steps are not gated
@@ -381,229 +375,6 @@ class Replica:
 
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
-
-    # -- reads -------------------------------------------------------------------------------------------------------
-
-    def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
-        """Answer a frame of reads immediately if possible. Otherwise queue it for a round, or refuse it."""
-        if self.state is not None and (refused := check_features(frame.id, operations, self.state, self.environment)):
-            reply(refused)
-            return None
-        now_ms = self.environment.clock.boot_ms()
-        request = ReadRequest(
-            frame_id=frame.id,
-            reply=reply,
-            deadline_ms=now_ms + bounded(frame.timeout_ms),
-            version=frame.version,
-            max_staleness_ms=frame.max_staleness_ms,
-            operations=operations,
-            arrived_ms=now_ms,
-            cost=traits.cost(operations),
-        )
-        try:
-            if frame.max_staleness_ms == LINEARIZABLE:
-                if self.failed or self.state is None or not self.is_leader:
-                    reply(self._refuse_as_follower(frame, operations))
-                    return None
-                if self.environment.config.read_mode == ReadMode.LEASE:
-                    self.reads.need_timers += 1  # periodic heartbeats renew the leader lease
-                    if self._answer_by_lease(request):
-                        return None if request.reply is None else request  # it waits for its turn
-            elif self._answer_stale(request):
-                return None if request.reply is None else request  # it waits for a lock or its turn
-        except DamagedRecord as error:
-            self.mark_corrupt(error)
-        if self.failed:
-            request.answer(self._refuse_here(frame.id))
-            return None
-        if not self.reads.add(request):
-            self._shed_read(request)
-            return None
-        return request
-
-    def _shed_read(self, request: ReadRequest) -> None:
-        if self.state is not None:
-            self.environment.metrics.keyspace_shed[self.state.descriptor.keyspace] += request.cost
-        request.answer(refusal(request.frame_id, Code.OVERLOADED, "too many reads are queued for this shard"))
-
-    def _answer_by_lease(self, request: ReadRequest) -> bool:
-        """Answer under the leader lease. Return False if the read needs a ReadIndex round instead."""
-        state, raw, environment = self.state, self.raw, self.environment
-        clock = environment.clock
-        if state is None or state.merging is not None:
-            return False
-        if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
-            return False
-        if is_bulk(request):  # the lease held after it arrived, so the commit index above is a valid read index
-            self._serve(request)
-            return True
-        try:
-            results = state.read(request.version, request.operations)
-        except TooLarge as error:
-            request.answer(refusal(request.frame_id, error.code, error.message))
-            return True
-        if results is None or (state.locks.parts and LOCKED in results):
-            return False
-        if not raw.lease_valid(clock.boot_ms()):
-            return False
-        environment.metrics.reads_linearizable += len(results)
-        environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
-        self.operations_read += len(results)
-        if self.splits.key_sample.is_due(len(results)):
-            self.splits.key_sample.take([request.operations])
-        request.answer(Results(request.frame_id, self.stamp_now(), results))
-        return True
-
-    def _answer_stale(self, request: ReadRequest) -> bool:
-        """Answer from local state. Return False if that may be staler than the request allows."""
-        state = self.state
-        fresh_at = self.reads.fresh_at_ms
-        if state is None or self.failed or state.merging is not None:
-            return False
-        if fresh_at < 0 and (request.max_staleness_ms != ANY_STALENESS or state.settings is None):
-            return False
-        age_ms = self.environment.clock.boot_ms() - fresh_at
-        if age_ms > request.max_staleness_ms:
-            return False
-        if self.splits.key_sample.is_due(len(request.operations)):
-            self.splits.key_sample.take([request.operations])
-        self._serve(request, age_ms)
-        return True
-
-    def on_read_states(self, states: Sequence[ReadState], now_ms: int) -> None:
-        """Record confirmed ReadIndex rounds."""
-        for state in states:
-            if not self.healing.on_read_state(state):
-                self.reads.on_read_state(state, now_ms)
-
-    def _note_served(self, round_: Round) -> None:
-        """Feed the slow log and the key sample before a round's reads are answered."""
-        self.environment.slow.on_reads(self.group, round_)
-        if self.splits.key_sample.is_due(round_.operations):
-            self.splits.key_sample.take(request.operations for request in round_.requests)
-
-    def serve_confirmed(self) -> None:
-        """Answer reads whose index is applied. After SERVE_SECONDS_MAX the rest wait for the next iteration, so that
-        many frames neither block the event loop nor delay the replies that are ready."""
-        state, reads = self.state, self.reads
-        if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
-            return
-        environment = self.environment
-        now_ms = environment.clock.boot_ms()
-        until = environment.clock.perf() + SERVE_SECONDS_MAX
-        while True:
-            round_ = reads.confirmed[0]
-            if not round_.served:
-                self._note_served(round_)
-            request = reads.take_served(now_ms)
-            try:
-                if request.max_staleness_ms == LINEARIZABLE:
-                    self._serve(request)
-                else:
-                    age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
-                    self._serve(request, age_ms)
-            except DamagedRecord as error:
-                self.mark_corrupt(error)  # also refuses all other waiting requests
-                request.answer(self._refuse_here(request.frame_id))
-            if not reads.may_serve(state.applied_index):
-                return
-            if environment.clock.perf() > until:
-                environment.behind[self.group] = None
-                return
-
-    def _serve(self, request: ReadRequest, age_ms: int = 0) -> None:
-        """Serve a read for which the applied state is recent enough. Raises DamagedRecord."""
-        state, environment = self.state, self.environment
-        if request.reply is None:
-            return
-        if state is None or not is_bulk(request):
-            if (results := self._read(request, request.operations)) is not None:
-                assert state is not None
-                environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
-                self._answer_read(request, results, age_ms, may_wait=True)
-        elif not self.bulk_reads.has_room:
-            self._shed_read(request)
-        else:
-            self.bulk_reads.add(request, age_ms)
-            if environment.bulk_reading:
-                environment.bulk_reading[self.group] = None
-            else:
-                self.serve_bulk()
-
-    def serve_bulk(self) -> None:
-        """Serve bulk reads while the node has time left for them. The rest wait for this shard's next turn."""
-        environment, bulk = self.environment, self.bulk_reads
-        while bulk.queue and self.state is not None and environment.bulk_seconds_left > 0:
-            began = environment.clock.perf()
-            try:
-                bulk.step(self.state.descriptor.keyspace, self._read, self._finish_bulk)
-            except DamagedRecord as error:
-                self.mark_corrupt(error)  # also refuses the waiting requests
-            environment.bulk_seconds_left -= environment.clock.perf() - began
-        if bulk.queue:
-            environment.bulk_reading[self.group] = None
-
-    def _finish_bulk(self, read: BulkRead) -> None:
-        """After a lock wait, a frame is read again in one step. So one of several steps returns LOCKED instead."""
-        self._answer_read(read.request, read.results, read.age_ms, may_wait=read.steps == 1)
-
-    def _read(self, request: ReadRequest, operations: Sequence[ReadOperation]) -> list[Result] | None:
-        """Check range and shard epoch, and read, in one synchronous step. Returns None if it refused the request."""
-        state = self.state
-        if state is not None and state.merging is not None:
-            request.answer(refusal(request.frame_id, Code.UNAVAILABLE, "the shard is being merged"))
-            return None
-        try:
-            results = None if state is None else state.read(request.version, operations)
-        except TooLarge as error:
-            request.answer(refusal(request.frame_id, error.code, error.message))
-            return None
-        if results is None:
-            request.answer(self.refuse_route(request.frame_id, request.operations))
-        return results
-
-    def _answer_read(self, request: ReadRequest, results: list[Result], age_ms: int, *, may_wait: bool) -> None:
-        state, metrics = self.state, self.environment.metrics
-        assert state is not None
-        self.operations_read += len(results)
-        if request.max_staleness_ms == LINEARIZABLE:
-            metrics.reads_linearizable += len(results)
-            answer = Results(request.frame_id, self.stamp_now(), results)
-        else:
-            metrics.reads_stale += len(results)
-            answer = Results(request.frame_id, self.stamp_now(), results, state.applied_index, age_ms)
-        if state.locks.parts and may_wait:
-            self.lock_waits.answer(request, answer)
-        else:
-            request.answer(answer)
-
-    # -- locks ------------------------------------------------------------------------------------------------------
-
-    def follow_locks(self) -> None:
-        """Resume waiting requests and notify the resolver. Call whenever the state has changed."""
-        state = self.state
-        if state is None:
-            return
-        if state.locks.size:
-            self.environment.unresolved[self.group] = None
-        if self.lock_waits.waiters and state.merging is None:
-            self.lock_waits.wake(state.locks, self._read_again)
-
-    def _read_again(self, request: ReadRequest) -> Answer:
-        """The read could be served before it waited, so any later state is recent enough."""
-        state = self.state
-        try:
-            results = None if state is None else state.read(request.version, request.operations)
-        except TooLarge as error:
-            return refusal(request.frame_id, error.code, error.message)
-        if state is None or results is None:
-            return self.refuse_route(request.frame_id, request.operations)
-        if request.max_staleness_ms == LINEARIZABLE:
-            return Results(request.frame_id, self.stamp_now(), results)
-        age_ms = self.environment.clock.boot_ms() - self.reads.fresh_at_ms
-        if age_ms > request.max_staleness_ms:  # count from its arrival, when the bound did hold
-            age_ms = max(0, request.arrived_ms - self.reads.fresh_at_ms)
-        return Results(request.frame_id, self.stamp_now(), results, state.applied_index, age_ms)
 
     # -- Ready loop -------------------------------------------------------------------------------------------------
 
@@ -656,6 +427,11 @@ class Replica:
             self._held_at_ms = self.environment.clock.boot_ms()
             self.environment.held[self.group] = None
 
+    def note_locks(self) -> None:
+        """Notify the resolver if the state has locks or commit records."""
+        if self.state is not None and self.state.locks.size:
+            self.environment.unresolved[self.group] = None
+
     def learn_membership(self) -> None:
         state = self.state
         assert state is not None
@@ -706,7 +482,7 @@ class Replica:
         self.note_held(False)
         self.lock_waits.end_all()
         self.state = state
-        self.follow_locks()
+        self.note_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
         self.lease_clock = LeaseClock(state, self.environment)
         self.environment.upkeep_wanted[self.group] = None

@@ -13,6 +13,7 @@ from kvstore.operations import (
     ReadOperation,
 )
 from kvstore.operations.codec import first_priority, first_traits
+from kvstore.replica import read_path
 from kvstore.replica.backlog import BULK, lane_of
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
@@ -30,7 +31,7 @@ def queue_read(
     host: HostDriver, replica: Replica, frame: Read, operations: list[ReadOperation], reply: ReplyTo
 ) -> None:
     """Answer the read at once, or queue it for the next ReadIndex round."""
-    request = replica.add_read(frame, operations, reply)
+    request = read_path.add_read(replica, frame, operations, reply)
     if request is not None:
         host.track(request)
         host.mark_reading(replica)

@@ -18,6 +18,7 @@ from kvstore.host.outbox import Outbox, add_to
 from kvstore.host.reads.gets import GetQueue
 from kvstore.host.reads.rounds import ReadRounds, wants_round
 from kvstore.host.reads.shared_rounds import Question, SharedRounds
+from kvstore.replica import read_path
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
@@ -114,8 +115,8 @@ class ReadIndexBatcher:
     def _answer(self, replica: Replica, states: list[ReadState], now_ms: int) -> None:
         """Serve confirmed rounds, and request another round if more reads are waiting."""
         if states:
-            replica.on_read_states(states, now_ms)
-            replica.serve_confirmed()
+            read_path.on_read_states(replica, states, now_ms)
+            read_path.serve_confirmed(replica)
         if wants_round(replica):
             self._rounds.want(replica)
 
