@@ -10,13 +10,13 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from threading import get_ident
-from typing import Any
 
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Unavailable
+from kvstore.base.tasks import Tasks
 from kvstore.client import forks
 from kvstore.client.connection import Connector, WebSocketConnector
 from kvstore.client.dispatcher import Dispatcher
@@ -27,7 +27,7 @@ NOT_OPEN = "the client is not open: use `async with Client(...)`"
 FORKED = "the client was opened before the fork: create a new Client in this process"
 OTHER_LOOP = "the client was opened on another event loop: create one Client per loop, or share a SyncClient"
 
-_closing: set[asyncio.Task[None]] = set()  # a loop holds its tasks only weakly
+_closing = Tasks()  # of clients that were garbage collected
 
 
 class Runtime:
@@ -45,7 +45,8 @@ class Runtime:
         self._thread_id = thread_id()
         self._verified: int | None = None  # the thread that has passed `checked` since the last flush
         self._connector = connector
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(self._on_task_failed, self.loop)
+        self.spawn = self._tasks.spawn
         self.rng = rng = rng or random.SystemRandom()
         # Equal seeds must not give equal sessions on a real cluster.
         session = Session(random.SystemRandom() if isinstance(self._connector, WebSocketConnector) else rng)
@@ -117,25 +118,16 @@ class Runtime:
     async def _close(self) -> None:
         if not self.dispatcher.closed:
             self.dispatcher.close(Unavailable("the client was closed"))
-        for task in self._tasks:
-            task.cancel()
         try:
-            if self._tasks:
-                await asyncio.wait(self._tasks)
+            await self._tasks.close()
         finally:
             await self._connector.close()
 
     def close_soon(self) -> None:
         """For a finalizer, which may run on any thread."""
+        self.post(lambda: _closing.spawn(self.close()))
 
-        def begin() -> None:
-            task = self.loop.create_task(self.close())
-            _closing.add(task)
-            task.add_done_callback(_closing.discard)
-
-        self.post(begin)
-
-    def post(self, callback: Callable[[], None]) -> None:
+    def post(self, callback: Callable[[], object]) -> None:
         """Run the callback on the loop, from any thread. Does nothing once the client is closed, or after a fork."""
         if not self.dispatcher.closed and self._pid == os.getpid():
             with suppress(RuntimeError):  # the loop is closed
@@ -148,20 +140,10 @@ class Runtime:
         if thread_is_gone or self.loop.is_closed() or self.dispatcher.closed:
             return
         self.dispatcher.abandon(Unavailable(FORKED), continued_elsewhere=True)
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_failed(self, error: BaseException) -> None:
         """An exception in a background task is a bug in the client. No call may hang because of it."""
-        self._tasks.discard(task)
-        if task.cancelled() or (error := task.exception()) is None:
-            return
-        self.loop.call_exception_handler({"message": "the client failed", "exception": error, "task": task})
+        self.loop.call_exception_handler({"message": "the client failed", "exception": error})
         if not self.dispatcher.closed:
             self.dispatcher.abandon(Unavailable(f"the client failed: {error!r}"))

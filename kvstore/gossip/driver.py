@@ -16,13 +16,13 @@ import asyncio
 import logging
 import random
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import msgspec
 from aiohttp import web
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.tasks import Tasks, report_bug
 from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX, PacketAuthenticator, Refusal
 from kvstore.gossip.endpoint import Endpoint
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, MemberView, NameConflict, StreamProbe
@@ -95,7 +95,7 @@ class GossipDriver:
         self._refused: dict[Refusal, int] = {}
         self._refusal_logged_at: dict[Refusal, float] = {}
         self._changes: Counter[MemberState] = Counter()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._timer: asyncio.Handle | None = None
         self._timer_due = 0.0  # loop time; uvloop's handle for an immediate call does not expose it
         self._flushing = False
@@ -114,8 +114,8 @@ class GossipDriver:
         self._running = True
         self._endpoint.open(self._on_datagram, self._flush)
         self._push_pull.start()
-        self._spawn(self._join(), "gossip-join")
-        self._spawn(self._run_push_pull(), "gossip-push-pull")
+        self._tasks.spawn(self._join(), "gossip-join")
+        self._tasks.spawn(self._run_push_pull(), "gossip-push-pull")
         self._flush()
 
     async def leave(self, seconds_max: float) -> None:
@@ -135,9 +135,7 @@ class GossipDriver:
         self._running = False
         if self._timer is not None:
             self._timer.cancel()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         await self._push_pull.close()
         await self._endpoint.close()
 
@@ -219,7 +217,7 @@ class GossipDriver:
                 for event in output.events:
                     self._emit(event)
                 for probe in output.probes:
-                    self._spawn(self._probe(probe), f"gossip-probe {probe.node[:8]}")
+                    self._tasks.spawn(self._probe(probe), f"gossip-probe {probe.node[:8]}")
         finally:
             self._flushing = False
         if self._left is not None and not self._left.done() and self._swim.left_spread():
@@ -247,7 +245,7 @@ class GossipDriver:
         try:
             self._on_event(event)
         except Exception as error:
-            _report_bug("failed to handle a gossip event", error)
+            report_bug("failed to handle a gossip event", error)
 
     def _warn_of_conflict(self, event: NameConflict) -> None:
         one, other = event.one, event.other
@@ -323,16 +321,6 @@ class GossipDriver:
 
     # -- tasks and metrics
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = self._loop.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _report_bug(f"task {task.get_name()} failed", error)
-
     def add_gauges(self, metrics: Metrics) -> None:
         counters = self._swim.counters
         metrics.add_gauge(
@@ -372,7 +360,3 @@ class GossipDriver:
             "push_pulls": self._push_pull.done,
             "push_pulls_failed": self._push_pull.failed,
         }
-
-
-def _report_bug(text: str, error: BaseException) -> None:
-    asyncio.get_running_loop().call_exception_handler({"message": text, "exception": error})

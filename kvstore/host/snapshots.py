@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.tasks import Tasks
 from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
@@ -106,7 +106,7 @@ class Snapshots:
         self.incoming: dict[int, Incoming] = {}
         self._sending: set[tuple[int, int]] = set()
         self._refused: dict[tuple[int, int], float] = {}  # (group, replica id) -> end of the backoff, in loop time
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
@@ -133,13 +133,7 @@ class Snapshots:
             return
         self._sending.add(key)
         self._refused.pop(key, None)
-        self._spawn(self._bring_up(replica, message, node, reader))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        self._tasks.spawn(self._bring_up(replica, message, node, reader))
 
     def _open(self, replica: Replica, state: ShardState) -> SnapshotReader | None:
         """Open the flushed state, or return None if it is not ready. State that predates a split is never sent, because
@@ -261,7 +255,7 @@ class Snapshots:
             incoming.give_up = loop.call_later(RESUME_SECONDS, self._give_up, incoming, offer.group)
             raise
         # All data is on disk, so finish even if the stream closes now.
-        await asyncio.shield(self._spawn(self._load(incoming, offer)))
+        await asyncio.shield(self._tasks.spawn(self._load(incoming, offer), awaited=True))
 
     async def _load(self, incoming: Incoming, offer: SnapshotOffer) -> None:
         """Load the installed state in steps, since sessions hold up to 200,000 results. Raises SnapshotRefused."""
@@ -422,6 +416,4 @@ class Snapshots:
         for incoming in self.incoming.values():
             if incoming.give_up is not None:
                 incoming.give_up.cancel()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()

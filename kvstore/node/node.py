@@ -31,6 +31,7 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
+from kvstore.base.tasks import Tasks
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
@@ -60,7 +61,6 @@ from kvstore.service.service import Service
 from kvstore.service.shards import Shards
 from kvstore.service.tenants import Tenants
 from kvstore.service.watch.hub import WatchHub
-from kvstore.service.watch.tasks import Tasks
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
@@ -522,18 +522,10 @@ class Node:
             self.fatal.set_result(error)
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> None:
-        task = asyncio.get_running_loop().create_task(work, name=name)
-        task.add_done_callback(self._on_task_done)
-
-        async def end() -> None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-
-        self.exits.push_async_callback(end)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.on_fatal(error)
+        """Each task has its own owner, so that it stops before whatever was started earlier."""
+        tasks = Tasks(self.on_fatal)
+        tasks.spawn(work, name)
+        self.exits.push_async_callback(tasks.close)
 
     # -- stop ------------------------------------------------------------------------------------------------------
 

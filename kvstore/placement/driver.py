@@ -23,6 +23,7 @@ from msgspec import json
 
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.ids import META_SHARD
+from kvstore.base.tasks import Tasks
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
@@ -114,7 +115,8 @@ class PlacementDriver:
         self._ranks: dict[int, tuple[int, int, int]] = {}  # shard -> (version, term, conf) as observed
         self._split_retry_bytes: dict[int, int] = {}  # unsplittable shard -> size at which to retry
         self._drains: dict[str, DrainPace] = {}  # by node
-        self._tasks: dict[int, asyncio.Task[None]] = {}  # operator id -> task of its current step
+        self._tasks = Tasks(self._on_task_failed)
+        self._steps: dict[int, asyncio.Task[None]] = {}  # operator id -> task of its current step
         self._iteration_timer: asyncio.TimerHandle | None = None
         self._fatal_error: BaseException | None = None  # from a callback or task; raised by the next round
 
@@ -122,10 +124,7 @@ class PlacementDriver:
         """Cancel all tasks, on loss of the meta leadership or at shutdown."""
         if self._iteration_timer is not None:
             self._iteration_timer.cancel()
-        tasks = [*self._tasks.values(), *self._founding.values(), *([self._saving] if self._saving is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
     # -- observation -------------------------------------------------------------------------------------------------
 
@@ -290,9 +289,7 @@ class PlacementDriver:
         """Retry the bootstrap of keyspaces whose first shard has no leader yet."""
         for record in records:
             if record.shard not in self._founding:
-                task = asyncio.get_running_loop().create_task(self._bootstrap_keyspace(record), name="keyspace")
-                task.add_done_callback(self._on_task_done)
-                self._founding[record.shard] = task
+                self._founding[record.shard] = self._tasks.spawn(self._bootstrap_keyspace(record), "keyspace")
 
     async def _bootstrap_keyspace(self, record: KeyspaceRecord) -> None:
         try:
@@ -315,8 +312,7 @@ class PlacementDriver:
             else:
                 self._history.confirmed(states)
 
-        self._saving = asyncio.get_running_loop().create_task(save(), name="operators-history")
-        self._saving.add_done_callback(self._on_task_done)
+        self._saving = self._tasks.spawn(save(), "operators-history")
 
     def _schedule_iteration(self) -> None:
         """Schedule an iteration before the next round, because a step may have completed."""
@@ -349,22 +345,19 @@ class PlacementDriver:
         for operator in self.controller.observe():
             self._drop_task(operator.id)
             self._start_step(operator)
-        for number in [one for one in self._tasks if one not in self.controller.running]:
+        for number in [one for one in self._steps if one not in self.controller.running]:
             self._drop_task(number)
 
     def _drop_task(self, operator: int) -> None:
-        task = self._tasks.pop(operator, None)
+        task = self._steps.pop(operator, None)
         if task is not None:
             task.cancel()
 
     def _start_step(self, operator: Operator) -> None:
-        task = asyncio.get_running_loop().create_task(self._run_step(operator), name=f"operator-{operator.id}")
-        task.add_done_callback(self._on_task_done)
-        self._tasks[operator.id] = task
+        self._steps[operator.id] = self._tasks.spawn(self._run_step(operator), f"operator-{operator.id}")
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fatal_error = error
+    def _on_task_failed(self, error: BaseException) -> None:
+        self._fatal_error = error
 
     async def _run_step(self, operator: Operator) -> None:
         """Retry the current step until it is observed or the operator ends, which normally cancels this task."""

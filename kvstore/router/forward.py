@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ import msgspec
 
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
+from kvstore.base.tasks import Tasks
 from kvstore.operations.codec import first_priority
 from kvstore.operations.traits import Priority
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
@@ -130,15 +131,9 @@ class Forwarder:
         self._session: aiohttp.ClientSession | None = None
         self._links: dict[str, Link] = {}
         self._opening: dict[str, asyncio.Future[Link | str]] = {}  # resolves to the link, or to why there is none
-        self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
+        self.tasks = Tasks()  # ended by `close`
         self._closed = False
         self.sign: Callable[[str], str] = lambda path: UNSIGNED  # the value of SIGNATURE_HEADER
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in the background; `close` cancels it."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
@@ -174,7 +169,7 @@ class Forwarder:
             raise Unavailable(_STOPPING)
         if (opening := self._opening.get(address)) is None:
             opening = self._opening[address] = asyncio.get_running_loop().create_future()
-            self.spawn(self._connect(address))
+            self.tasks.spawn(self._connect(address))
         try:
             async with asyncio.timeout_at(until):
                 outcome = await asyncio.shield(opening)
@@ -222,10 +217,7 @@ class Forwarder:
 
     async def close(self) -> None:
         self._closed = True
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self.tasks.close()
         while self._opening:
             self._opening.popitem()[1].set_result(_STOPPING)
         for link in self._links.values():

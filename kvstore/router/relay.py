@@ -46,7 +46,7 @@ class Relay:
         else:
             self._frames += 1
             self._bytes += size
-            self._forwarder.spawn(self._relay(address, frame, reply, size))
+            self._forwarder.tasks.spawn(self._relay(address, frame, reply, size))
 
     async def _relay(self, address: str, frame: Mutate | Read, reply: ReplyTo, size: int) -> None:
         try:

@@ -11,13 +11,13 @@ import msgspec
 
 from kvstore.base.errors import StaleRoute, TooLarge
 from kvstore.base.shards import Route
+from kvstore.base.tasks import Tasks
 from kvstore.host.driver import HostDriver
 from kvstore.operations import Failure, Mutation, ReadOperation, Result, encode
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.attempts import error_of_failure
 from kvstore.router.router import ShardRouter
-from kvstore.service.watch.tasks import Tasks
 from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read, Results
 
 ATTEMPT_MS = 1_500  # a paused leader keeps its connections open, so callers try again rather than wait longer

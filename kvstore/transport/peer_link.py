@@ -16,13 +16,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
 from aiohttp import web
 
+from kvstore.base.tasks import Tasks, report_bug
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.crash_detection import Reach, probe
@@ -80,7 +81,7 @@ class WebSocketTransport:
         self._addresses: dict[str, str] = {}
         self._peers: dict[str, _Peer] = {}
         self._greetings: dict[asyncio.Task[Any], web.Request] = {}  # not yet authenticated
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._closed = False
         self._quiet = QuietLog(log)
         self._snapshot_sender = SnapshotSender(self._settings, self._dial_for_snapshot)
@@ -109,7 +110,7 @@ class WebSocketTransport:
         assert not self._closed
         assert self._identity is not None
         self._handler = handler
-        self._spawn(self._beat(), "peer-beats")
+        self._tasks.spawn(self._beat(), "peer-beats")
         self.set_peers(self._addresses)
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
@@ -127,7 +128,7 @@ class WebSocketTransport:
             peer.backoff.reset()
             peer.changed.set()
             if peer.keeper is None:
-                peer.keeper = self._spawn(self._keep(peer), f"peer-keeper {node[:8]}")
+                peer.keeper = self._tasks.spawn(self._keep(peer), f"peer-keeper {node[:8]}")
 
     # -- use
 
@@ -188,9 +189,7 @@ class WebSocketTransport:
         await self._snapshot_receiver.close()
         for connection in connections:
             await connection.wait_ended()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     # -- peers
 
@@ -345,7 +344,7 @@ class WebSocketTransport:
             elif hello is not None:
                 await self._snapshot_receiver.serve(websocket, hello.node, handler)
         except AssertionError as error:
-            _report_bug("failed to handle a snapshot", error)
+            report_bug("failed to handle a snapshot", error)
         finally:
             _abort(request)
             let_go(websocket)
@@ -403,7 +402,7 @@ class WebSocketTransport:
             self._handler.on_peer_up(hello.node, hello.boot, hello.wall_ms)
             await connection.run(self._handler)
         except Exception as error:
-            _report_bug("failed to handle a peer message", error)
+            report_bug("failed to handle a peer message", error)
         finally:
             if peer.connection is connection:
                 peer.connection = None
@@ -417,7 +416,7 @@ class WebSocketTransport:
         try:
             self._handler.on_peer_gone(peer.node)
         except Exception as error:
-            _report_bug("failed to handle a peer crash", error)
+            report_bug("failed to handle a peer crash", error)
 
     async def _beat(self) -> None:
         while True:
@@ -446,25 +445,6 @@ class WebSocketTransport:
 
     def _warn(self, key: str, text: str) -> None:
         self._quiet.warn(key, text, now=asyncio.get_running_loop().time())
-
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _report_bug(f"task {task.get_name()} failed", error)
-
-
-def _report_bug(text: str, error: BaseException) -> None:
-    """Pass the error to the node's loop exception handler, which decides whether to exit.
-
-    Peer input must never raise here, so this is a bug in the handler or the transport.
-    """
-    asyncio.get_running_loop().call_exception_handler({"message": text, "exception": error})
 
 
 def _abort(request: web.Request) -> None:

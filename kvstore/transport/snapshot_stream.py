@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_CHUNK_BYTES
+from kvstore.base.tasks import Tasks
 from kvstore.transport.dial import Dialed
 from kvstore.transport.hello import HelloError, WebSocket
 from kvstore.transport.protocol import PeerHandler, SnapshotRefused
@@ -133,7 +134,7 @@ class SnapshotSender:
         rate = settings.snapshot_bytes_per_second
         self._bucket = TokenBucket(rate=rate, burst=_burst_of(rate))
         self._slots = asyncio.Semaphore(settings.snapshot_streams_max)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._closed = False
 
     def set_rate(self, bytes_per_second: float) -> None:
@@ -149,9 +150,7 @@ class SnapshotSender:
             raise SnapshotRefused("this node is already sending too many snapshots")
         if self._closed:
             raise ConnectionError("the transport is closed")
-        task = asyncio.create_task(self._send(node, header, read_chunk), name=f"snapshot to {node[:8]}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._tasks.spawn(self._send(node, header, read_chunk), f"snapshot to {node[:8]}", awaited=True)
         try:
             await asyncio.wait((task,))
         finally:
@@ -163,10 +162,7 @@ class SnapshotSender:
 
     async def close(self) -> None:
         self._closed = True
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
     async def _send(self, node: str, header: bytes, read_chunk: ReadChunk) -> None:
         """Each new chunk extends the time limit. Under a fixed one, a large shard could start over forever."""
@@ -283,13 +279,13 @@ class SnapshotReceiver:
         self._settings = settings
         self._slots = asyncio.Semaphore(settings.snapshot_streams_max)
         self._active: dict[tuple[str, bytes], tuple[_Incoming, asyncio.Task[None]]] = {}
-        self._serving: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     async def serve(self, websocket: WebSocket, node: str, handler: PeerHandler) -> None:
         """Serve one authenticated connection until it closes."""
-        task = asyncio.create_task(self._serve(SnapshotSocket(websocket), node, handler), name="snapshot-receiver")
-        self._serving.add(task)
-        task.add_done_callback(self._serving.discard)
+        task = self._tasks.spawn(
+            self._serve(SnapshotSocket(websocket), node, handler), "snapshot-receiver", awaited=True
+        )
         try:
             await asyncio.wait((task,))
         finally:
@@ -300,10 +296,7 @@ class SnapshotReceiver:
 
     async def close(self) -> None:
         """Also cancels the handlers, which must recover their own partial writes."""
-        tasks = list(self._serving)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
     async def _serve(self, socket: SnapshotSocket, node: str, handler: PeerHandler) -> None:
         settings = self._settings
@@ -312,7 +305,7 @@ class SnapshotReceiver:
                 begin = await socket.read_from_sender()
             if type(begin) is not Begin:
                 raise StreamBroken("a snapshot must begin with its header")
-            if len(self._serving) > settings.snapshot_streams_max + settings.snapshot_waiting_max:
+            if len(self._tasks) > settings.snapshot_streams_max + settings.snapshot_waiting_max:
                 await socket.send(refused("the node is already receiving too many snapshots"))
                 return
             if not await self._free(node, begin.header):

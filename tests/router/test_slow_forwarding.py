@@ -16,7 +16,7 @@ from kvstore.base.errors import Timeout, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.router.forward import ANSWER_SECONDS, Forwarder, Link
 from kvstore.router.relay import Relay
-from kvstore.service.watch.tasks import SILENCE_SECONDS, retrying
+from kvstore.service.watch.retry import SILENCE_SECONDS, retrying
 from kvstore.wire.stream import Refused, Results, decode_requests, encode
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import serve

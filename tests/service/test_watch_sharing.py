@@ -19,6 +19,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token
 from kvstore.base.shares import Shares
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Change, Delta, Found, ReadChanges, encode
 from kvstore.service.authenticator import ANONYMOUS
 from kvstore.service.watch import feed as feed_module
@@ -26,7 +27,6 @@ from kvstore.service.watch import hub, tail
 from kvstore.service.watch.deltas import SMALL_FRAME_BYTES, size_of, small_frames
 from kvstore.service.watch.feed import WAKEUPS_PER_SLICE, Feed
 from kvstore.service.watch.recent import BYTES_MAX, Recent
-from kvstore.service.watch.tasks import Tasks
 from kvstore.service.watch.watcher import Watcher
 from kvstore.wire import stream
 from kvstore.wire.events import Tracker

@@ -24,6 +24,7 @@ from kvstore.api.etcd.ranges import further_part
 from kvstore.api.etcd.rpc import Call, Message, RpcError, Status
 from kvstore.base.errors import KVError
 from kvstore.base.position import key_after
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Mutation
 from kvstore.operations.etcd import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
 from kvstore.operations.keys import Compare
@@ -35,7 +36,7 @@ RETRY_SECONDS = 0.2
 CLEANUP_ATTEMPTS = 3
 SESSION_EXPIRED = errors.EtcdError(Status.UNKNOWN, "mutex: session is expired")
 
-_cleanups: set[asyncio.Task[bool]] = set()  # the event loop keeps only weak references
+_cleanups = Tasks()
 
 
 class Ticket(NamedTuple):
@@ -85,8 +86,7 @@ class LockQueue:
             leaving = (
                 undo(self._batcher, self._call, RevokeLease(0, lease)) if granted else self._leave(joining, key, lease)
             )
-            _cleanups.add(cleanup := asyncio.create_task(leaving))
-            cleanup.add_done_callback(_cleanups.discard)
+            cleanup = _cleanups.spawn(leaving, awaited=True)
             if await asyncio.shield(cleanup) or isinstance(error, asyncio.CancelledError):
                 raise
             raise errors.TIMED_OUT() from error

@@ -28,10 +28,10 @@ from kvstore.api.etcd.watch_sink import EtcdWatch
 from kvstore.base.errors import Compacted, KVError, Overloaded, Retry, Unauthenticated
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import UNLISTED
+from kvstore.base.tasks import Tasks
 from kvstore.operations import ReadChanges, ReadOperation
 from kvstore.operations.etcd import Describe, Described
 from kvstore.service.watch.hub import STOPPING
-from kvstore.service.watch.tasks import Tasks
 
 STREAM_WATCHES_MAX = 20_000
 REQUESTS_MAX = 64  # unanswered requests of a stream; further ones wait in the transport

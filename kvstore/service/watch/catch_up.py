@@ -16,11 +16,12 @@ from kvstore.base.limits import POSITION_PIECES_MAX
 from kvstore.base.long_work import Slices
 from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
 from kvstore.service.watch.deltas import cost_of, for_stream, next_page, small_frames
 from kvstore.service.watch.feed import Feed
+from kvstore.service.watch.retry import retrying
 from kvstore.service.watch.source import Source
-from kvstore.service.watch.tasks import Tasks, retrying
 from kvstore.service.watch.watcher import RevisionWatch, Watcher
 
 WORKERS_MAX = 4

@@ -23,6 +23,7 @@ from kvstore.base.limits import MIB
 from kvstore.base.long_work import Slices, Steps, finish
 from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position, overlap
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
 from kvstore.service.watch.deltas import (
     FRAME_BYTES_MAX,
@@ -37,7 +38,6 @@ from kvstore.service.watch.deltas import (
 )
 from kvstore.service.watch.index import Bucket, RangeIndex
 from kvstore.service.watch.source import Source
-from kvstore.service.watch.tasks import Tasks
 from kvstore.service.watch.watcher import Group, Watcher
 
 PAUSE_FRAMES_MIN = 50  # after sending this many frames at once, the feed pauses so that changes share the next ones

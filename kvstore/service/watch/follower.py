@@ -17,11 +17,12 @@ from kvstore.base.errors import Compacted, KVError, Unavailable
 from kvstore.base.long_work import finish
 from kvstore.base.position import UNLISTED, overlap
 from kvstore.base.shards import Route
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
 from kvstore.service.watch.deltas import lowest, part_of
 from kvstore.service.watch.feed import Feed
+from kvstore.service.watch.retry import retrying
 from kvstore.service.watch.source import Source
-from kvstore.service.watch.tasks import Tasks, retrying
 from kvstore.service.watch.watcher import Group
 from kvstore.state.shard import ShardState
 

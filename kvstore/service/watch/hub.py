@@ -17,6 +17,7 @@ from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX, MIB
 from kvstore.base.long_work import finish
 from kvstore.base.resume_token import origin_of
 from kvstore.base.shares import Shares
+from kvstore.base.tasks import Tasks
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.operations import Delta, ReadChanges, Scan
@@ -29,7 +30,6 @@ from kvstore.service.principal import Principal
 from kvstore.service.watch.keyspace import KeyspaceWatches
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tail import Tail
-from kvstore.service.watch.tasks import Tasks
 from kvstore.service.watch.watcher import RevisionWatch, Sink, Watcher
 from kvstore.wire.stream import Poll, Watch
 

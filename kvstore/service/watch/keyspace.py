@@ -15,12 +15,13 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.resume_token import encode_token, resumed_position
 from kvstore.base.shards import Route
+from kvstore.base.tasks import Tasks
 from kvstore.service.watch.catch_up import CatchUp
 from kvstore.service.watch.deltas import part_of
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.follower import Followers
+from kvstore.service.watch.retry import retrying
 from kvstore.service.watch.source import Source
-from kvstore.service.watch.tasks import Tasks, retrying
 from kvstore.service.watch.watcher import Group, RevisionWatch, Watcher
 
 SHARDS_AT_ONCE = 16  # per opening watch

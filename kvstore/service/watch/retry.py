@@ -1,10 +1,10 @@
-"""The background tasks of watches, and how they retry."""
+"""How watches retry their reads of a shard."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from kvstore.base.errors import KVError, Retry, Unavailable
 from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
@@ -15,29 +15,6 @@ RETRY_SECONDS = 0.05
 SILENCE_SECONDS = 4.0  # a watch ends when one of its shards has not answered for this long
 
 _T = TypeVar("_T")
-
-
-class Tasks:
-    def __init__(self, on_crash: Callable[[BaseException], None]) -> None:
-        self._on_crash = on_crash
-        self._running: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._running[task] = None
-        task.add_done_callback(self._on_done)
-        return task
-
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        del self._running[task]
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._on_crash(error)
-
-    async def close(self) -> None:
-        while self._running:
-            for task in self._running:
-                task.cancel()
-            await asyncio.wait(self._running)
 
 
 async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float | None = None) -> _T:
