@@ -34,6 +34,7 @@ from kvstore.testing.access import client_options
 from kvstore.testing.links import Links, PartitionableNode
 from kvstore.testing.partitions import Group, check_node, sides_of
 from kvstore.testing.pause import Pause
+from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 
 START_SECONDS_MAX = 30.0
@@ -273,9 +274,7 @@ class LocalCluster:
 
     async def until(self, true: Callable[[], Awaitable[bool]], *, seconds: float = START_SECONDS_MAX) -> None:
         """Poll until the condition is true. Raises TimeoutError."""
-        async with asyncio.timeout(seconds):
-            while not await true():  # noqa: ASYNC110  (the caller's condition may lie anywhere, over several nodes)
-                await asyncio.sleep(0.02)
+        await until(true, seconds=seconds)
 
 
 class ThreadedCluster:

@@ -9,8 +9,7 @@ import asyncio
 import contextlib
 import itertools
 import signal
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Self
@@ -22,12 +21,13 @@ from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.client.tcp import ClosingConnector
 from kvstore.testing.access import client_options
+from kvstore.testing.polling import POLL_SECONDS as POLL_SECONDS  # both were released in this module
+from kvstore.testing.polling import until as until
 from kvstore.testing.ports import free_port
 from kvstore.testing.serve_process import ServeProcess
 
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 15.0
-POLL_SECONDS = 0.02
 
 
 class NodeProcess(ServeProcess):
@@ -245,7 +245,7 @@ class ProcessCluster:
                 assert self.nodes[name].running, f"{name} has exited: {self.nodes[name].output()[-3:]}"
             return None not in await asyncio.gather(*(self.get(name, "/readyz") for name in wanted))
 
-        await until(all_ready, seconds=seconds)
+        await until(all_ready, seconds=seconds, what=f"{', '.join(wanted)} are ready")
 
     async def leader(self, shard: int = 2) -> str:
         """Wait for the shard to have a leader, and return the name of the one with the highest term."""
@@ -260,7 +260,7 @@ class ProcessCluster:
                     found, best = name, row["term"]
             return best > 0
 
-        await until(led)
+        await until(led, what=f"shard {shard} has a leader")
         return found
 
     async def wait_replicated(self, *names: str) -> None:
@@ -288,12 +288,3 @@ class ProcessCluster:
         status = await self.get(name, "/v1/status")
         rows = [row for row in status["shards"] if row["id"] == shard] if status else []
         return rows[0] if rows else None
-
-
-async def until(true: Callable[[], Any], *, seconds: float = START_SECONDS_MAX) -> float:
-    """Poll a coroutine function until it returns true, and return the elapsed seconds. Raises TimeoutError."""
-    began = time.monotonic()
-    async with asyncio.timeout(seconds):
-        while not await true():  # noqa: ASYNC110 (what is waited for happens in other processes)
-            await asyncio.sleep(POLL_SECONDS)
-    return time.monotonic() - began

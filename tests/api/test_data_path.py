@@ -15,10 +15,11 @@ import pytest
 from kvstore.api.http import server
 from kvstore.base.errors import CODES, ERRORS, Code
 from kvstore.operations import Failure
+from kvstore.testing.polling import until
 from kvstore.wire.stream import Mutate, Read, Refused
 from tests.api.conftest import Serve, Served, read_to_end
 from tests.api.fake_backend import refusal
-from tests.api.test_stream_socket import until
+from tests.api.test_stream_socket import WAIT_SECONDS
 
 QUIET_SECONDS = 0.05
 DATE = re.compile(rb"\r\nDate: [^\r]+")
@@ -278,7 +279,7 @@ async def test_a_client_that_left_is_not_answered(api: Served) -> None:
     async with line(api) as connection:
         connection.send("PUT", "/v1/kv/default/k", body=b"v")
         await until(lambda: api.router.held)
-    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0)
+    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0, seconds=WAIT_SECONDS)
     api.router.release()
     assert api.router.state.data[b"k"].value == b"v"
     async with asyncio.timeout(30):

@@ -21,9 +21,10 @@ from kvstore.api.http.body import BodyReader
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.api.stream.session import StreamSession
 from kvstore.operations import Found
+from kvstore.testing.polling import until
 from tests.api.conftest import Serve, Served, read_to_end
 from tests.api.test_stream_session import get, put
-from tests.api.test_stream_socket import ask, stream, until
+from tests.api.test_stream_socket import WAIT_SECONDS, ask, stream
 
 HEAD = b"PUT /v1/kv/default/k HTTP/1.1\r\nHost: x\r\n"
 
@@ -144,7 +145,7 @@ async def test_an_unfinished_request_does_not_delay_others(start: Serve, sent: b
     api: Served = await start(header_seconds=3_600.0, bodies=BodyReader(seconds_max=3_600.0))
     with socket.create_connection(("127.0.0.1", api.port)) as stalled:
         stalled.sendall(sent)
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1)
+        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1, seconds=WAIT_SECONDS)
         await others_are_served(api)
         assert api.metrics.connections_cut == 0
 
@@ -161,12 +162,15 @@ async def test_a_thousand_half_open_connections_are_closed_in_time(start: Serve)
                 one.send((b"", b"G", b"GET / HTTP/1.1\r\nHost: x\r\nX-Slow: ")[i % 3])
             if i % 50 == 0:
                 await others_are_served(api)
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] + api.metrics.connections_cut > 1_000)
+        await until(
+            lambda: api.metrics.gauge("kvstore_http_connections")["open"] + api.metrics.connections_cut > 1_000,
+            seconds=WAIT_SECONDS,
+        )
         await others_are_served(api)
         assert resident_mib() - before < 100
-        await until(lambda: api.metrics.connections_cut == 1_000, 10)
+        await until(lambda: api.metrics.connections_cut == 1_000, seconds=10)
         await others_are_served(api)
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1)
+        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1, seconds=WAIT_SECONDS)
 
 
 async def test_a_head_that_dribbles_is_cut_off(start: Serve) -> None:
@@ -216,7 +220,7 @@ async def test_a_reader_that_stops_is_cut_off(start: Serve) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", api.port)
     writer.transport.pause_reading()  # type: ignore[attr-defined]
     writer.write(b"GET /v1/kv/default/big HTTP/1.1\r\nHost: x\r\n\r\n" * 50)
-    await until(lambda: api.metrics.connections_cut == 1)
+    await until(lambda: api.metrics.connections_cut == 1, seconds=WAIT_SECONDS)
     await others_are_served(api)
     writer.transport.abort()
 
@@ -253,7 +257,7 @@ async def test_connections_are_bounded(start: Serve) -> None:
     await others_are_served(api)
     for one in (*writers, writer):
         one.close()
-    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1)
+    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 1, seconds=WAIT_SECONDS)
 
 
 async def test_pipelined_requests_are_answered_in_order(api: Served) -> None:

@@ -12,10 +12,11 @@ from kvstore.api.http import open_files, server
 from kvstore.api.http.open_files import INTERNAL_MIN, OPEN_FILES_NEEDED, OPEN_FILES_WANTED, Budget, budget_for
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import CONNECTIONS_MAX
+from kvstore.testing.polling import until
 from kvstore.transport.dial import PEER_HEADER
 from tests.api.conftest import Serve, Served
 from tests.api.test_data_path import line
-from tests.api.test_stream_socket import until
+from tests.api.test_stream_socket import WAIT_SECONDS
 
 
 def test_the_budget_leaves_descriptors_for_storage() -> None:
@@ -67,8 +68,8 @@ async def test_peers_and_monitoring_get_in_while_clients_fill_the_limit(
     api: Served = await start()
     async with contextlib.AsyncExitStack() as stack:
         client, *_ = [await stack.enter_async_context(line(api)) for _ in range(10)]
-        await until(lambda: api.metrics.connections_refused == 7)
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 3)
+        await until(lambda: api.metrics.connections_refused == 7, seconds=WAIT_SECONDS)
+        await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 3, seconds=WAIT_SECONDS)
         forwarder = await stack.enter_async_context(
             api.http.ws_connect(api.url + "/v1/stream", headers={PEER_HEADER: "1"})
         )
@@ -84,5 +85,5 @@ async def test_peers_and_monitoring_get_in_while_clients_fill_the_limit(
         await forwarder.close()
         assert b"200 OK" in await client.ask("PUT", "/v1/kv/default/k", body=b"v")
     assert caplog.text.count("LimitNOFILE") == 1
-    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0)
+    await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0, seconds=WAIT_SECONDS)
     assert (await api.call("GET", "/v1/kv/default/k"))[1] == b"v"

@@ -14,11 +14,11 @@ from kvstore.api.http import body
 from kvstore.api.stream import socket as stream_socket
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
+from kvstore.testing.polling import until
 from kvstore.wire import channel as channels
 from kvstore.wire.stream import encode
 from tests.api.test_stream_framings import channel, results  # noqa: F401
 from tests.api.test_stream_session import get
-from tests.api.test_stream_socket import until
 
 
 @simulated

@@ -12,8 +12,9 @@ from kvstore.api.rest.arguments import ttl_in
 from kvstore.api.rest.sse import WatchEncoder
 from kvstore.base.errors import Compacted, Invalid
 from kvstore.base.limits import TTL_MS_MAX
+from kvstore.testing.polling import until
 from tests.api.fake_watch import FakeSource, next_event, parse
-from tests.api.test_hardening import until
+from tests.api.test_stream_socket import WAIT_SECONDS
 
 WATCH = "/v1/watch/default"
 
@@ -82,7 +83,7 @@ async def test_streams_are_limited_and_a_departed_client_frees_its_place(start, 
         async with api.http.get(api.url + WATCH, raise_for_status=True):
             assert (await api.problem("GET", WATCH))["code"] == "OVERLOADED"
             assert json.loads((await api.call("GET", "/v1/kv/default"))[1])["items"] == []
-        await until(lambda: all(source.closed for source in api.router.sources))
+        await until(lambda: all(source.closed for source in api.router.sources), seconds=WAIT_SECONDS)
 
 
 async def test_a_stalled_reader_is_not_buffered_for_and_does_not_delay_shutdown(api):
@@ -91,7 +92,7 @@ async def test_a_stalled_reader_is_not_buffered_for_and_does_not_delay_shutdown(
         for _ in range(200):
             stalled.put(b"k", value)
         connections = api.runner.server.state.connections
-        await until(lambda: any(one.transport.get_write_buffer_size() for one in connections))
+        await until(lambda: any(one.transport.get_write_buffer_size() for one in connections), seconds=WAIT_SECONDS)
         await asyncio.sleep(0.05)
         assert stalled.queue.qsize() > 150
         await api.runner.drain()

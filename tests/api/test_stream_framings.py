@@ -11,13 +11,14 @@ import pytest
 from kvstore.api.stream.socket import STREAMS
 from kvstore.client.connection import WebSocketConnector
 from kvstore.operations import Found
+from kvstore.testing.polling import until
 from kvstore.wire.channel import Channel, ChannelClosed
 from kvstore.wire.framing import FRAMING_HEADER, OFFER, PLAIN
 from kvstore.wire.plain_channel import PlainChannel
 from kvstore.wire.stream import Hello, Mutate, Results, Welcome, decode_replies, encode
 from tests.api.conftest import Served
 from tests.api.test_stream_session import get, put
-from tests.api.test_stream_socket import until
+from tests.api.test_stream_socket import WAIT_SECONDS
 
 
 @pytest.fixture(params=["plain", "websocket"])
@@ -86,7 +87,8 @@ async def test_a_client_that_stops_reading_is_disconnected(api: Served, channel:
     api.runner.server.state.stall_seconds = 0.02
     api.router.state.data[b"big"] = Found(bytes(1 << 20), 1, 1, 1)
     channel.send(encode([get(0, b"big")]))
-    await until(lambda: api.metrics.stream_bytes_sent > 1 << 20)  # one unread message makes the client stop reading
+    # One unread message makes the client stop reading.
+    await until(lambda: api.metrics.stream_bytes_sent > 1 << 20, seconds=WAIT_SECONDS)
     channel.send(encode([get(i, b"big") for i in range(1, 24)]))
     await until(lambda: not api.runner.app[STREAMS]._open)
     assert api.metrics.connections_cut == 1

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import os
 import struct
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import aiohttp
@@ -18,6 +18,7 @@ from kvstore import operations as ops
 from kvstore.api.stream.socket import STREAMS
 from kvstore.base.errors import Code
 from kvstore.operations import Found
+from kvstore.testing.polling import until
 from kvstore.wire.stream import Hello, Ping, Pong, Refused, Reply, Request, Results, Welcome, decode_replies, encode
 from tests.api.conftest import Serve, Served
 from tests.api.test_stream_session import get, put
@@ -58,13 +59,6 @@ async def closed(socket: Socket) -> tuple[int, str]:
     return message.data, message.extra or ""
 
 
-async def until(condition: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
-    """Wait until it holds; fails when it does not in time."""
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110  # the server has no event for it, nor needs one
-            await asyncio.sleep(0.005)
-
-
 async def test_requests_are_answered(api: Served) -> None:
     async with stream(api) as socket:
         assert await ask(socket, put(1), get(2)) == [
@@ -72,7 +66,7 @@ async def test_requests_are_answered(api: Served) -> None:
             Results(2, 1_700_000_000_000, [Found(b"v", 1, 1, 1)]),
         ]
         assert api.metrics.gauge("kvstore_http_connections") == {"open": 1, "stream": 1}
-    await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 0)
+    await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 0, seconds=WAIT_SECONDS)
 
 
 async def test_malformed_is_one_refusal_and_a_close_with_the_reason(api: Served) -> None:
@@ -138,7 +132,7 @@ async def test_a_client_that_vanishes_leaves_nothing_behind(api: Served) -> None
     await asyncio.wait_for(reader.read(100), WAIT_SECONDS)
     await until(lambda: len(api.router.held) == 2)
     writer.transport.abort()
-    await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 0)
+    await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 0, seconds=WAIT_SECONDS)
     api.router.release()
     assert api.metrics.stream_requests[("mutate", "OK")] == 1
 
@@ -169,8 +163,8 @@ async def test_a_client_that_does_not_read_is_cut_off_and_others_do_not_notice(s
     async with stream(api) as other:
         for i in range(20):
             assert len(await ask(other, put(i))) == 1
-        await until(lambda: api.metrics.connections_cut == 1)
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 1)
+        await until(lambda: api.metrics.connections_cut == 1, seconds=WAIT_SECONDS)
+        await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 1, seconds=WAIT_SECONDS)
         assert len(await ask(other, get(99))) == 1
     writer.transport.abort()
     reader.feed_eof()
@@ -188,7 +182,7 @@ async def test_a_silent_client_is_pinged_and_cut_off_when_it_stays_silent(api: S
         silent._heartbeat_seconds = 0.05
         beat(silent)
         assert (await asyncio.wait_for(dead.receive(), WAIT_SECONDS)).type is WSMsgType.PING
-        await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 1)
+        await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 1, seconds=WAIT_SECONDS)
         reading = asyncio.create_task(receive(alive))  # aiohttp answers pings only while it reads
         for _ in range(2):  # without a timer, which a stall could let overtake the pong
             beat(answering)

@@ -8,13 +8,13 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 
 import psutil
 import pytest
 
 from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 from tests.cli.terminal import KVCTL, PATIENCE_SECONDS, ROOT
 from tests.cli.test_platforms import WITHOUT_LINUX
 
@@ -47,13 +47,6 @@ def kv(node):
 @pytest.fixture
 def lock(node, kv):
     return [sys.executable, "-c", KVCTL, "--endpoints", node.endpoints[0], "lock", "job"]
-
-
-def until(condition):
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def kill_tree(pid):
@@ -121,7 +114,7 @@ def test_lock_is_held_while_a_grandchild_finishes_after_sigterm(lock, kv, send):
         script = int(holder.stdout.readline())
         send(holder.pid, signal.SIGTERM)
         assert holder.stdout.readline() == "finishing\n"
-        until(lambda: not psutil.pid_exists(script))
+        eventually(lambda: not psutil.pid_exists(script))
         assert subprocess.run([*lock, "--wait", "1", "--", "true"], cwd=ROOT).returncode == 4
         assert (holder.communicate("finished\n")[0], holder.returncode) == ("finished\n", 128 + signal.SIGTERM)
     assert kv.count(prefix="job/") == 0
@@ -230,7 +223,7 @@ def test_terminal_input_survives_ctrl_z_and_fg(shell):
     shell.type("lock --ttl 10m -- sh -c 'echo pid=$$.; read a; echo got-$a; exit 7'\n", "pid=")
     command = psutil.Process(int(shell.type("", r"(\d+)\.")[1]))
     shell.type("\x1a", "(?s)Stopped.*ready> ")
-    until(lambda: command.status() == psutil.STATUS_STOPPED)
+    eventually(lambda: command.status() == psutil.STATUS_STOPPED)
     shell.type("fg\n", "exit 7")
     shell.type("text\n", "(?s)got-text.*ready> ")
     assert shell.status() == 7

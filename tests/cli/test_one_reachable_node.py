@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cli.rest import Rest
 from kvstore.testing import ProcessCluster, ThreadedCluster
-from kvstore.testing.process_cluster import until
+from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl
 from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, program_of

@@ -11,6 +11,7 @@ from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.settings import resolve
+from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
 from tests.service.secured import bearer, token
 
@@ -51,8 +52,7 @@ async def test_sighup_replaces_the_token_unless_the_file_is_invalid(tmp_path):
         for text, logged, valid in (("", "tokens not reloaded", "old"), (token("new"), "tokens reloaded", "new")):
             path.write_text(text)
             node.send(signal.SIGHUP)
-            while logged not in "".join(node.output()):  # noqa: ASYNC110  # another process writes it
-                await asyncio.sleep(0.02)
+            await until(lambda logged=logged: logged in "".join(node.output()), what=f"the node logs {logged!r}")
             for who in ("old", "new"):
                 async with aiohttp.request("GET", f"http://{node.address}/v1/status", headers=bearer(who)) as response:
                     assert response.status == (200 if who == valid else 401)

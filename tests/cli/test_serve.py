@@ -21,6 +21,7 @@ from kvstore.base.errors import StartRefused
 from kvstore.gossip.endpoint import bind_datagrams
 from kvstore.node.http import bind_address
 from kvstore.storage.os_limits import is_temporary
+from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 
 WAIT_SECONDS = 30.0
@@ -52,16 +53,16 @@ def running(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 def _until_ready(process: subprocess.Popen[str], url: str) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while time.monotonic() < deadline:
+    def ready() -> bool:
         assert process.poll() is None, process.communicate()
         try:
             with urllib.request.urlopen(f"{url}/readyz", timeout=1) as answer:
                 answer.read()
-                return
         except OSError:
-            time.sleep(0.02)
-    raise AssertionError("the node did not get ready")
+            return False
+        return True
+
+    eventually(ready, seconds=WAIT_SECONDS)
 
 
 def refusal(process: subprocess.Popen[str]) -> str:

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 from tests.crash.files import flip, is_logged, truncate
 
 MARK = b"a-value-that-is-nowhere-else-in-the-file-0123456789"

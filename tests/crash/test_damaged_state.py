@@ -13,7 +13,8 @@ import pytest
 
 from kvstore.base.errors import KVError
 from kvstore.client import Client
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 from tests.crash.files import flip, holds
 
 MARK = b"a-value-that-is-nowhere-else-in-the-file-0123456789"

@@ -20,7 +20,8 @@ import pytest
 from kvstore.gossip.authentication import PacketAuthenticator
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.testing.checked_load import Load
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 
 QUICK = ("--gossip-ms", "200")
 OLD, NEW = "the old secret, long enough", "the new secret, long enough"

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from kvstore.testing.checked_load import Load
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 
 CUTS = ("count-2", "increments", "unique-1", "unique-2")
 

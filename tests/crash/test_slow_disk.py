@@ -14,7 +14,8 @@ import pytest
 from jepsen.real import preload
 from jepsen.real.preload import Preload
 from kvstore.testing.checked_load import Load
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 
 SYNC_SECONDS = 8.0
 

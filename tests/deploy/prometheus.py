@@ -12,10 +12,12 @@ import socket
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
+
+from kvstore.testing.polling import until
 
 START_SECONDS_MAX = 20.0
 
@@ -58,7 +60,7 @@ class Prometheus:
                 stderr=log,
             )
         try:
-            await until(self._is_up, seconds=START_SECONDS_MAX)
+            await until(self._is_up, seconds=START_SECONDS_MAX, interval=0.1)
         except BaseException:
             await self._end()
             raise
@@ -119,7 +121,7 @@ class Prometheus:
             return bool((await self._get(f"/api/v1/query_range?{arguments}"))["result"])
 
         try:
-            await until(has_samples, seconds=seconds)
+            await until(has_samples, seconds=seconds, interval=0.1)
         except TimeoutError:
             raise AssertionError(f"no samples for {expression}") from None
 
@@ -140,17 +142,10 @@ class Prometheus:
         async def fires() -> bool:
             return (alert, instance) in await self.firing()
 
-        await until(fires, seconds=seconds)
+        await until(fires, seconds=seconds, interval=0.1)
 
     async def wait_quiet(self, *alerts: str, seconds: float = 30.0) -> None:
         async def quiet() -> bool:
             return not {name for name, _ in await self.firing()} & set(alerts)
 
-        await until(quiet, seconds=seconds)
-
-
-async def until(true: Callable[[], Awaitable[bool]], *, seconds: float) -> None:
-    """Poll: nothing tells what Prometheus has come to believe. Raises TimeoutError."""
-    async with asyncio.timeout(seconds):
-        while not await true():  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        await until(quiet, seconds=seconds, interval=0.1)

@@ -31,9 +31,10 @@ from kvstore.operations import Found
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node
 from kvstore.transport.tls import NodeTls
-from tests.deploy.prometheus import Prometheus, prometheus_missing, until
+from tests.deploy.prometheus import Prometheus, prometheus_missing
 from tests.deploy.test_files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool
 
 WINDOW = "8s"

@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import json
-import time
 from unittest.mock import Mock
 
 from kvstore.api.etcd import election, kv, lease, lock, watch
@@ -22,14 +21,6 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
         with connection.getresponse() as response:
             line = response.readline().decode()
             return response.status, json.loads(line) if line.startswith("{") else line
-
-
-def eventually(condition):
-    deadline = time.monotonic() + 60
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.02)
-    return result
 
 
 def all_methods():

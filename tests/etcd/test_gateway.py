@@ -15,7 +15,8 @@ from kvstore.api.etcd.transport.gateway import BODY_BYTES_MAX
 from kvstore.api.etcd.unsupported import REPLACEMENTS
 from kvstore.cli import main
 from kvstore.testing import ThreadedCluster
-from tests.etcd.gateway_support import all_methods, eventually, fetch
+from kvstore.testing.polling import eventually
+from tests.etcd.gateway_support import all_methods, fetch
 
 
 @pytest.fixture

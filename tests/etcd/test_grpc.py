@@ -18,7 +18,7 @@ from kvstore.api.etcd.transport.grpc_server import GrpcServer
 from kvstore.base.limits import KIB, MIB
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
-from kvstore.testing.process_cluster import until
+from kvstore.testing.polling import until
 
 
 def message(size=1):

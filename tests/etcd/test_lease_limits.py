@@ -8,8 +8,9 @@ from kvstore.api.etcd.rpc import Status
 from kvstore.base.errors import RateLimited
 from kvstore.client import QuotaExceeded, SyncClient
 from kvstore.service.service import Service
+from kvstore.testing.polling import eventually
 from tests.etcd.clients import GrpcClient, Refused
-from tests.etcd.gateway_support import eventually, fetch
+from tests.etcd.gateway_support import fetch
 from tests.etcd.servers import EtcdCluster
 
 

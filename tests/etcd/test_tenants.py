@@ -14,9 +14,10 @@ from kvstore.base.config import Phase
 from kvstore.service.authorizer import Authorizer
 from kvstore.system.private_files import create_private
 from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_client, make_node
 from tests.etcd.clients import GrpcClient, Refused
-from tests.etcd.gateway_support import all_methods, eventually, fetch
+from tests.etcd.gateway_support import all_methods, fetch
 
 ROOT = "root-token-for-the-etcd-tenant-tests"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}

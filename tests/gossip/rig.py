@@ -1,6 +1,6 @@
 """Real drivers: UDP and HTTP on one port of the loopback each, with times ten times as short as in production.
 
-Waiting is always for what a driver believes, bounded by `WAIT_SECONDS`.
+Waiting is always for what a driver believes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from kvstore.gossip.events import Event
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member, MemberState
 from kvstore.gossip.resolver import Target
 from kvstore.gossip.settings import GossipSettings
+from kvstore.testing.polling import until
 from kvstore.transport.listening import ListeningSite
 
-WAIT_SECONDS = 15.0
 CLUSTER = "c" * 32
 IDS = {f"n{number}": f"{number:x}" * 32 for number in range(1, 10)}
 FAST = GossipSettings(
@@ -203,12 +203,6 @@ def bind_both(host: str, port: int = 0) -> tuple[socket.socket, socket.socket]:
         tcp.listen()
         tcp.setblocking(False)
         return tcp, udp
-
-
-async def until(true: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
-    async with asyncio.timeout(seconds):
-        while not true():  # noqa: ASYNC110 (what is waited for is what several drivers believe)
-            await asyncio.sleep(0.005)
 
 
 async def start_all(*nodes: Node) -> None:

@@ -20,8 +20,9 @@ from kvstore.gossip.endpoint import WAITING_MAX, UdpEndpoint, bind_datagrams
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import MemberState
 from kvstore.gossip.resolver import NAMES_MAX, text_of
+from kvstore.testing.polling import until
 from tests.cost import at_most_lines
-from tests.gossip.rig import CLUSTER, FAST, IDS, Node, bind_both, start_all, stop_all, until, with_settings
+from tests.gossip.rig import CLUSTER, FAST, IDS, Node, bind_both, start_all, stop_all, with_settings
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 

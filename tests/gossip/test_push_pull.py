@@ -16,11 +16,12 @@ from aiohttp import web
 from kvstore.gossip import push_pull
 from kvstore.gossip.member import Member, MemberState
 from kvstore.gossip.push_pull import FULL_STATE_VERSION, PIGGYBACK_ITEMS_MAX, SERVED_MAX, FullState
+from kvstore.testing.polling import until
 from kvstore.transport.dial import PATHS, Dialed, dial
 from kvstore.transport.frames import PART_BYTES_MAX, cut
 from kvstore.transport.hello import Fault, Identity, Purpose, encode_greeting
 from kvstore.transport.protocol import PeerHello
-from tests.gossip.rig import CLUSTER, IDS, Node, stop_all, until, with_settings
+from tests.gossip.rig import CLUSTER, IDS, Node, stop_all, with_settings
 from tests.transport.rig import FAST as TRANSPORT
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")

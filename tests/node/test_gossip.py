@@ -7,7 +7,6 @@ Method: production nodes in this process, with gossip five times as fast as usua
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -24,6 +23,7 @@ from kvstore.replica.environment import NodeAddress
 from kvstore.storage import records
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.testing import TEST_MAP_BYTES, FreePort, LocalCluster
+from kvstore.testing.polling import until
 from kvstore.transport.peer_link import WebSocketTransport
 from tests.gossip.rig import bind_both
 from tests.node.test_http import FAST
@@ -40,12 +40,6 @@ ALIVE, SUSPECT, DEAD, LEFT = MemberState
 
 def states(node: Node) -> dict[str, MemberState]:
     return {view.member.name: view.member.state for view in node.gossip.driver.members()}
-
-
-async def until(true: Callable[[], bool], seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not true():  # noqa: ASYNC110 (what is waited for happens in several nodes)
-            await asyncio.sleep(0.01)
 
 
 async def all_alive(cluster: LocalCluster) -> None:

@@ -6,8 +6,8 @@ import pytest
 import pytest_asyncio
 from yarl import URL
 
+from kvstore.testing.polling import until
 from tests.api.fake_watch import next_event
-from tests.api.test_hardening import until
 from tests.node.test_http import running, url
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -32,7 +32,7 @@ class Rest:
 async def rest():
     async with running() as (cluster, http):
         rest = Rest(cluster, http)
-        await until(lambda: all(node.admin.policy.cache.current for node in cluster.nodes.values()), 20)
+        await until(lambda: all(node.admin.policy.cache.current for node in cluster.nodes.values()), seconds=20)
         await rest("POST shards/2/split", json={"at": "w/m"})
         yield rest
 

@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from tests.api.test_hardening import until
+from kvstore.testing.polling import until
 from tests.node import test_http_history
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -121,7 +121,7 @@ async def test_a_snapshot_does_not_change(rest):
     assert (await rest(f"GET kv/default?{at}&count=true&timeout_ms=60000"))["count"] == 3
     await rest("PUT keyspaces/other", json={})
     await until(
-        lambda: all("other" in node.admin.known_keyspaces.numbers() for node in rest.cluster.nodes.values()), 20
+        lambda: all("other" in node.admin.known_keyspaces.numbers() for node in rest.cluster.nodes.values()), seconds=20
     )
     await rest(f"GET kv/other/w/z?{at}", 400)
     await rest("DELETE snapshots/default", json=taken)

@@ -17,9 +17,10 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.gossip.endpoint import UdpEndpoint
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from kvstore.transport.hello import HelloError, check_proof, prove
 from tests.gossip.test_authentication import ONE, seal
-from tests.node.test_gossip import QUICK, all_alive, until
+from tests.node.test_gossip import QUICK, all_alive
 from tests.node.test_restart import Load
 
 SECRET = b"the-cluster-secret-0123"

@@ -31,6 +31,7 @@ from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
 from kvstore.service.service import Service
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
+from kvstore.testing.polling import until
 from kvstore.transport.hello import Identity
 from kvstore.transport.memory import MemoryNetwork, MemoryTransport
 from kvstore.transport.settings import TransportSettings
@@ -203,9 +204,7 @@ class World:
         await asyncio.sleep(5.0)  # what was under way in the network
 
     async def until(self, true: Callable[[], bool], *, seconds: float = 20.0) -> None:
-        async with asyncio.timeout(seconds):
-            while not true():  # noqa: ASYNC110  (the condition may lie anywhere; time is virtual)
-                await asyncio.sleep(0.005)
+        await until(true, seconds=seconds)
 
     def leaders(self, *, among: list[SimNode] | None = None) -> list[SimNode]:
         nodes = among if among is not None else list(self.nodes.values())

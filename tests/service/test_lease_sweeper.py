@@ -10,7 +10,7 @@ from kvstore.base.errors import Code, KVError, LeaseNotFound
 from kvstore.operations.leases import ForgetKeys, GrantLease, InspectLease, RenewLease, RevokeLease
 from kvstore.service.lease_sweeper import WORKERS_MAX, LeaseSweeper
 from kvstore.storage.planes import KEY_LEASES, LEASES
-from kvstore.testing.process_cluster import until
+from kvstore.testing.polling import until
 from tests.service.secured import ask, frame, secured
 from tests.service.test_watch import run
 from tests.state.test_leases import attach

@@ -44,9 +44,3 @@ def pki(tmp_path: Path) -> Pki:
 def no_tracebacks(caplog):
     yield
     assert [record.getMessage() for record in caplog.get_records("call") if record.exc_info] == []
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)

@@ -13,8 +13,8 @@ from kvstore.cli.transfer.etcd_options import EtcdOptions
 from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from kvstore.transport.tls import NodeTls, _handshake
-from tests.tls.conftest import until
 from tests.tls.test_tls_cluster import call
 
 HOST = "127.0.0.1"

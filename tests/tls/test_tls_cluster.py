@@ -17,9 +17,9 @@ from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
 from kvstore.client import Client
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.test_dev import dev
-from tests.tls.conftest import until
 
 
 async def call(address, path, context, method="GET", **options):

@@ -13,9 +13,9 @@ from kvstore.api.http.open_files import Budget
 from kvstore.api.http.server import ApiRunner
 from kvstore.api.http.tls_site import TlsSite
 from kvstore.base.metrics import Metrics
+from kvstore.testing.polling import until
 from kvstore.transport.crash_detection import Reach, probe
 from kvstore.transport.tls import NodeTls
-from tests.tls.conftest import until
 
 
 @asynccontextmanager

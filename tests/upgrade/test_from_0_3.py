@@ -9,7 +9,8 @@ import pytest
 
 from kvstore.testing import LocalCluster
 from kvstore.testing.checked_load import Load
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 from tests.backup.programs import kvctl
 from tests.upgrade import workload
 from tests.upgrade.programs import RELEASE_0_3, program_of

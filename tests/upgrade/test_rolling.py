@@ -16,7 +16,8 @@ import pytest
 from kvstore import __version__
 from kvstore.base.versions import OLDEST, SINCE, Feature
 from kvstore.testing.checked_load import Load
-from kvstore.testing.process_cluster import POLL_SECONDS, START_SECONDS_MAX, ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import POLL_SECONDS, START_SECONDS_MAX, ProcessCluster
 from tests.upgrade.programs import FORMAT_2, RELEASE_0_1, RELEASE_0_2, program_of
 
 CLIENT_SECONDS = 5.0  # a client's default deadline: whatever takes longer would have failed

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.testing.process_cluster import ProcessCluster, until
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import ProcessCluster
 from tests.node.test_secret_rollout import COMMENT, SECRET, accepts
 from tests.upgrade.programs import RELEASE_0_2, program_of
 from tests.upgrade.test_rolling import replace_program, risen, status
