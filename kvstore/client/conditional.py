@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import msgspec
 
@@ -11,14 +10,14 @@ from kvstore.base.errors import Invalid, KVError, Unavailable
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX, Limits
 from kvstore.client.answers import unexpected
 from kvstore.client.batch import BatchOperation
-from kvstore.client.fence import Fence, fence_conditions, fence_lost
+from kvstore.client.fence import Fence, checked_fence
 from kvstore.client.pending import MUTATION, KeySet
 from kvstore.client.quantities import LeaseRef, lease_id, ttl_ms
 from kvstore.client.submitter import Submitter
 from kvstore.operations import (
+    Batch,
     BatchDone,
     Cas,
-    Compare,
     Condition,
     Delete,
     DeleteRange,
@@ -28,7 +27,6 @@ from kvstore.operations import (
     Put,
     RangeIs,
     Scan,
-    TimedCas,
     TimedPut,
     Txn,
     TxnDone,
@@ -37,9 +35,9 @@ from kvstore.operations import (
     encode,
     first_key,
 )
+from kvstore.operations.batches import TTL_AND_LEASE, as_txn, batch_result, fenced, unfenced
 from kvstore.operations.leases import home_key
 
-TTL_AND_LEASE = "ttl= cannot be combined with lease="
 _WIDEST = Limits(value_bytes_max=PEER_MESSAGE_BYTES_MAX // 2 - 64 * KIB, request_bytes_max=PEER_MESSAGE_BYTES_MAX // 2)
 _decode = msgspec.msgpack.Decoder(Txn).decode
 
@@ -93,24 +91,11 @@ async def batch(
     timeout: float | None,
     lease: LeaseRef | None = None,
 ) -> BatchDone | Mismatch:
-    """Apply operations as a Batch would, behind a fence. `lease` applies to each Cas. Raises FenceLost."""
-    fences = fence_conditions(fence)
-    checks = [(place, one) for place, one in enumerate(operations) if isinstance(one, Cas)]
-    # A batch's reads see the state before its writes.
-    order = sorted(range(len(operations)), key=lambda place: not isinstance(operations[place], Get))
-    txn = make_txn(
-        [*fences, *(_compare(cas) for _, cas in checks)],
-        [_unconditional(operations[place], lease) for place in order],
-        [Get(0, cas.key) for _, cas in checks],
-    )
-    done = await send(submitter, txn, timeout)
-    results: list[Any] = done.results
-    if done.failed is None:
-        revision = max((result for result in results if type(result) is int), default=0)
-        return BatchDone(revision, [result for _, result in sorted(zip(order, results, strict=True))])
-    if (failed := done.failed - len(fences)) < 0:
-        raise fence_lost(fences[0])
-    return Mismatch(checks[failed][0], results[failed])
+    """Apply operations as a Batch would, behind a fence. `lease` applies to each write. Raises FenceLost."""
+    checked, whole = checked_fence(fence), Batch(0, list(operations))
+    txn = fenced(as_txn(whole, 0 if lease is None else lease_id(lease)), checked)
+    done = await send(submitter, make_txn(txn.conditions, txn.then, txn.otherwise), timeout)
+    return batch_result(whole, unfenced(done, checked))
 
 
 async def change(
@@ -123,23 +108,3 @@ async def change(
     """One fenced or leased write, with the result that the plain write has."""
     result = await batch(submitter, [operation], fence, timeout, lease)
     return result.revision if isinstance(result, BatchDone) else result
-
-
-def _compare(cas: Cas) -> Compare:
-    if cas.revision is not None:
-        return Compare(cas.key, "mod_revision", "==", cas.revision)
-    return Compare(cas.key, "value", "==", cas.expected or b"")
-
-
-def _unconditional(operation: BatchOperation, lease: LeaseRef | None) -> TxnOperation:
-    if not isinstance(operation, Cas):
-        return operation
-    if operation.value is None:
-        if lease is not None:
-            raise Invalid("a compare-and-set that deletes the key cannot have a lease")
-        return Delete(0, operation.key)
-    if not isinstance(operation, TimedCas):
-        return make_put(operation.key, operation.value, None, lease)
-    if lease is not None:
-        raise Invalid(TTL_AND_LEASE)
-    return TimedPut(0, operation.key, operation.value, operation.ttl_ms)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from kvstore.base.errors import FenceLost
 from kvstore.client.keys import Key, checked_key
 from kvstore.client.quantities import int64
-from kvstore.operations import Compare
+from kvstore.operations import batches
 
 
 class Fence(Protocol):
@@ -19,14 +18,10 @@ class Fence(Protocol):
     def token(self) -> int: ...
 
 
-def fence_conditions(fence: Fence | None) -> list[Compare]:
+def checked_fence(fence: Fence | None) -> batches.Fence | None:
     if fence is None:
-        return []
+        return None
     if not (hasattr(fence, "key") and hasattr(fence, "token")):
         raise TypeError(f"a fence needs `key` and `token` attributes, as a held Lock has, not {type(fence).__name__}")
     # A token of 0 would hold exactly when the key is missing.
-    return [Compare(checked_key(fence.key), "create_revision", "==", int64("a fencing token", fence.token, 1))]
-
-
-def fence_lost(condition: Compare) -> FenceLost:
-    return FenceLost(f"the fence {condition.key!r} with token {condition.operand!r} was released or has expired")
+    return batches.Fence(checked_key(fence.key), int64("a fencing token", fence.token, 1))

@@ -15,11 +15,12 @@ from kvstore.base.errors import Conflict, KVError, Locked, Overloaded, Unavailab
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
 from kvstore.client.conditional import send
-from kvstore.client.fence import Fence, fence_conditions, fence_lost
+from kvstore.client.fence import Fence, checked_fence
 from kvstore.client.shared_turn import SharedTurn
 from kvstore.client.submitter import Submitter
 from kvstore.client.workspace import Workspace
 from kvstore.operations import Compare, Found, Page, Scan, Txn
+from kvstore.operations.batches import fenced
 from kvstore.operations.turns import Turn
 from kvstore.wire.stream import LINEARIZABLE
 
@@ -54,7 +55,7 @@ class Call:
 
     def __init__(self, submitter: Submitter, fence: Fence | None, timeout: float | None) -> None:
         self.submitter = submitter
-        self._fence = fence_conditions(fence)
+        self._fence = checked_fence(fence)
         self._timeout = submitter.seconds(timeout)
         self._began = self._attempt_began = submitter.loop.time()
         self._age = 0
@@ -139,7 +140,7 @@ class Call:
     async def _commit(self, workspace: Workspace, raised: Exception | None) -> bool:
         if isinstance(raised, KVError) and (raised is self._error or not raised.definite):
             return True
-        txn = Txn(0, [*self._fence, *workspace.conditions()], workspace.operations() if raised is None else [])
+        txn = fenced(Txn(0, [*workspace.conditions()], workspace.operations() if raised is None else []), self._fence)
         if not txn.conditions and not txn.then:
             return True
         txn.age = self._age
@@ -156,8 +157,8 @@ class Call:
         self.submitter.starts.on_commit_answered()
         if done.failed is None:
             return True
-        if done.failed < len(self._fence):
-            raise fence_lost(self._fence[0])
+        if self._fence is not None and done.failed == 0:
+            raise self._fence.lost()
         stale = txn.conditions[done.failed]
         place = repr(stale.key) if isinstance(stale, Compare) else f"the range [{stale.start!r}, {stale.end!r})"
         self._obstacle = f"other writers changed what it read, most recently {place}"

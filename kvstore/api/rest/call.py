@@ -9,10 +9,9 @@ from aiohttp import web
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.problems import raise_failure
 from kvstore.api.rest.arguments import Session
-from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.base.errors import Timeout
-from kvstore.operations import Batch, BatchDone, Failure, LeasedPut, Mismatch, Mutation, Put, ReadOperation, Result
-from kvstore.service.commit.batches import as_txn, batch_result
+from kvstore.operations import Batch, BatchDone, Failure, Mismatch, Mutation, ReadOperation, Result
+from kvstore.operations.batches import Fence, as_txn, batch_result, fenced, unfenced
 from kvstore.service.protocol import DataService
 from kvstore.wire.stream import LINEARIZABLE
 
@@ -63,13 +62,8 @@ class Call:
         self, batch: Batch, session: Session, fence: Fence | None, lease: int = 0
     ) -> BatchDone | Mismatch:
         """Apply a batch behind a fence, or with its puts attached to a lease. Only a Txn can express these."""
-        txn = as_txn(batch)
-        if lease:
-            txn.then = [LeasedPut(0, one.key, one.value, lease) if isinstance(one, Put) else one for one in txn.then]
-        done = batch_result(batch, unfenced(await self.write(fenced(txn, fence), session), fence))
-        if isinstance(done, Mismatch):
-            return done
-        return BatchDone(max([one for one in done.results if isinstance(one, int)], default=0), done.results)
+        done = await self.write(fenced(as_txn(batch, lease), fence), session)
+        return batch_result(batch, unfenced(done, fence))
 
 
 def single(results: list[Result]) -> Result:

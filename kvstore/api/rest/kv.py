@@ -41,11 +41,12 @@ from kvstore.api.rest.conditions import (
     not_modified,
     with_ttl,
 )
-from kvstore.api.rest.fence import Fence, fence_in
+from kvstore.api.rest.fence import fence_in
 from kvstore.api.rest.snapshot_argument import snapshot_in
 from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.limits import Limits
 from kvstore.operations import Batch, BatchDone, Cas, Delete, Found, Get, GetAt, Mismatch, Put
+from kvstore.operations.batches import Fence
 from kvstore.service.protocol import DataService
 
 READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "snapshot", "timeout_ms"})

@@ -9,11 +9,12 @@ from kvstore.api.http.encoding import Format, document, format_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.fence import fence_in, fenced, unfenced
+from kvstore.api.rest.fence import fence_in
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, OBJECTS_MAX, PACKED_DOCUMENT, done_document, txn_of
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import Steps
 from kvstore.operations import Txn
+from kvstore.operations.batches import fenced, unfenced
 from kvstore.service.protocol import DataService
 
 _PARAMETERS = frozenset({"fence", "timeout_ms"})

@@ -25,7 +25,7 @@ from kvstore.cli.target import Target, kvctl_command, stop, target_of
 from kvstore.operations import Found, Item, Mismatch
 
 if TYPE_CHECKING:
-    from kvstore.api.rest.fence import Fence
+    from kvstore.operations.batches import Fence
 
 
 class Bytes(click.ParamType[bytes]):

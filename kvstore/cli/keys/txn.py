@@ -10,7 +10,6 @@ import click
 import msgspec
 
 from kvstore import operations as ops
-from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
@@ -22,6 +21,7 @@ from kvstore.cli.records import readable
 from kvstore.cli.render import counted, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text
+from kvstore.operations.batches import Fence, fenced, unfenced
 
 
 @click.command(

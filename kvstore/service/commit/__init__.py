@@ -1,8 +1,8 @@
 """Two-phase commit of transactions and batches that span shards. See docs/protocol.md.
 
 `coordinator` runs the protocol on the node that received the request, and `resolver` finishes what a coordinator left
-behind. Both end an attempt through `finisher`. `admission` limits the commits in progress. The other modules divide a
-request and assemble its result.
+behind. Both end an attempt through `finisher`. `admission` limits the commits in progress. `parts` divides a request
+and assembles its result.
 
 Invariant: all state that an outcome depends on is in the shards, so any node may die at any step.
 Source: M. Aguilera et al., "Sinfonia: a new paradigm for building scalable distributed systems", SOSP 2007.

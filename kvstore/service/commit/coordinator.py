@@ -33,16 +33,15 @@ from kvstore.base.errors import (
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Failure, Result, Txn, TxnDone, first_key
+from kvstore.operations.batches import as_txn, batch_result
 from kvstore.operations.traits import cost
 from kvstore.operations.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
 from kvstore.service.commit.admission import SHARD_COST, CommitAdmission
-from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.commit.finisher import Finisher, after, left_ms
-from kvstore.service.commit.parts import Part, divide
+from kvstore.service.commit.parts import Part, combine, divide
 from kvstore.service.commit.resolver import ABANDONED_SECONDS
 from kvstore.service.commit.revisions import MissingReceipt, Revisions
 from kvstore.service.commit.slow_steps import SLOW_STEP_MS, write_step
-from kvstore.service.commit.votes import combine
 from kvstore.service.handlers import Call
 from kvstore.service.shards import ATTEMPT_MS, Shards
 from kvstore.wire.stream import Mutate
