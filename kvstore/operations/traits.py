@@ -18,6 +18,7 @@ from operator import attrgetter
 from types import NoneType
 from typing import Any, Literal, NamedTuple, get_args
 
+from kvstore.base.errors import KVError, TooLarge
 from kvstore.base.limits import COST_BYTES, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX, Limits
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import etcd, keys, leases, snapshots, turns, two_phase
@@ -416,6 +417,17 @@ def longest_key(operation: Step) -> int:
 def adds_data(operation: Step) -> bool:
     """Whether a quota or a full disk refuses it."""
     return any(TRAITS[type(one)].adds_data(one) for one in _with_steps(operation))
+
+
+def over_limit(operations: Sequence[Operation], adds: Callable[[Operation], bool], error: KVError) -> KVError | None:
+    """The refusal of a frame at a limit: `error` if every operation adds to it, None if none does.
+
+    Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets the other calls pass.
+    """
+    adding = sum(map(adds, operations))
+    if 0 < adding < len(operations):
+        return TooLarge(f"{error.message.rstrip('.')}; send other operations in a frame of their own")
+    return error if adding else None
 
 
 def missing_feature(operations: Iterable[Step], version: ClusterVersion) -> Feature | None:

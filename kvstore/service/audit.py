@@ -17,7 +17,7 @@ from typing import BinaryIO, Literal
 from kvstore.base.clock import Clock
 from kvstore.base.errors import StartRefused
 from kvstore.base.metrics import Metrics
-from kvstore.service.throttle import Throttle
+from kvstore.base.rate_limit import Throttle
 
 logger = logging.getLogger("kvstore.audit")
 

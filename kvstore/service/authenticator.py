@@ -18,12 +18,12 @@ from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import Forbidden, KVError, Overloaded, Unauthenticated, Unavailable
 from kvstore.base.metrics import Metrics
+from kvstore.base.rate_limit import Throttle
 from kvstore.meta.policy import hash_token
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.router.forward import UNSIGNED
 from kvstore.service.audit import AuditLog
 from kvstore.service.principal import ROOT, UNRESTRICTED, Principal
-from kvstore.service.throttle import Throttle
 
 FAILURES_PER_SECOND = 5  # from one address
 FAILURES_BURST = 50

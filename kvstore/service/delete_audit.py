@@ -14,11 +14,11 @@ from itertools import zip_longest
 from urllib.parse import quote
 
 from kvstore.base.clock import Clock
+from kvstore.base.rate_limit import Throttle
 from kvstore.operations import DeleteRange, Failure, RangeDeleted, Txn, TxnDone
 from kvstore.operations.etcd import Changed, CompactTo, NestedDone, NestedTxn, Remove, steps_of
 from kvstore.service.audit import AuditLog
 from kvstore.service.authenticator import Caller
-from kvstore.service.throttle import Throttle
 
 LINES_PER_SECOND = 2  # per principal and keyspace, besides the merged ones
 LINES_BURST = 100

@@ -13,6 +13,7 @@ from typing import Any
 
 from kvstore.base.errors import Code, KVError, Overloaded, Retry, Timeout, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, MIB
+from kvstore.base.shares import Shares
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
 from kvstore.operations.traits import Priority, cost, priority
@@ -46,24 +47,18 @@ Needed = Callable[[int, Any], bool]
 
 
 class _Allowance:
-    """Counts calls in progress. A keyspace may use only as much as remains free, so it leaves room for others."""
+    """The calls in progress, and their size."""
 
     def __init__(self) -> None:
-        self._calls = 0
-        self._bytes = 0
-        self.used: dict[int, tuple[int, int]] = {}  # calls and bytes, by keyspace
+        self.calls = Shares(CALLS_MAX)
+        self.bytes = Shares(CALL_BYTES_MAX)
 
     def has_room(self, keyspace: int) -> bool:
-        calls, size = self.used.get(keyspace, (0, 0))
-        return calls < CALLS_MAX - self._calls and size < CALL_BYTES_MAX - self._bytes
+        return self.calls.allows(keyspace) and self.bytes.allows(keyspace, 0)
 
     def count(self, call: Call, change: int) -> None:
-        added = change * len(call.frame.operations)
-        self._calls += change
-        self._bytes += added
-        calls, size = self.used.pop(call.keyspace, (0, 0))
-        if calls + change:
-            self.used[call.keyspace] = calls + change, size + added
+        self.calls.add(call.keyspace, change)
+        self.bytes.add(call.keyspace, change * len(call.frame.operations))
 
 
 class Handlers:

@@ -12,7 +12,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
-from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge, Unavailable
+from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, Unavailable
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import traits
@@ -25,28 +26,26 @@ RENEWALS_PER_SECOND_MIN = 1_000  # what a node admits for a keyspace beside its 
 RENEWALS_PER_LEASE = 2  # added per second: clients renew at a third of the TTL, which is at least 2 s in etcd
 
 
-class Bucket:
-    """A token bucket that can go into debt. Any positive balance admits a batch of any size, so none is starved."""
+class Bucket(TokenBucket):
+    """A keyspace's rate limit. Any positive balance admits a batch of any size, so none is starved."""
 
-    __slots__ = ("_at_ms", "_tokens", "limit")
+    __slots__ = ("limit",)
 
-    def __init__(self, limit: int, now_ms: int) -> None:
+    def __init__(self, limit: int) -> None:
+        super().__init__(rate=limit, burst=limit * BURST_SECONDS, period=1_000)
         self.limit = limit
-        self._tokens = limit * BURST_SECONDS
-        self._at_ms = now_ms
 
     def take(self, cost: int, *, share: float, now_ms: int) -> int:
         """Return 0 if admitted, or else the least milliseconds to wait. `share` is this node's part of the limit."""
         rate = self.limit * share
-        self._tokens = min(rate * BURST_SECONDS, self._tokens + rate * (now_ms - self._at_ms) / 1_000)
-        self._at_ms = now_ms
-        if self._tokens > 0:
-            self._tokens -= cost
+        self.set_rate(rate, burst=rate * BURST_SECONDS)
+        if self.refill(now_ms) > 0:
+            self.level -= cost
             return 0
-        return RETRY_STEP_MS * max(1, math.ceil(-self._tokens / self.limit * 1_000 / RETRY_STEP_MS))
+        return RETRY_STEP_MS * max(1, math.ceil(-self.level / self.limit * 1_000 / RETRY_STEP_MS))
 
     def refund(self, cost: int) -> None:
-        self._tokens += cost  # `take` caps the balance before it uses it
+        self.level += cost  # `take` caps the balance before it uses it
 
 
 class Tenants:
@@ -142,7 +141,7 @@ class Tenants:
             max(limit, RENEWALS_PER_SECOND_MIN) + RENEWALS_PER_LEASE * meter.usage.leases,
         )
         if (bucket := self._renewals.get(keyspace)) is None:
-            bucket = self._renewals[keyspace] = Bucket(allowance, now_ms)
+            bucket = self._renewals[keyspace] = Bucket(allowance)
         bucket.limit = allowance
         if wait_ms := bucket.take(count, share=1.0, now_ms=now_ms):
             raise RateLimited(f"the keyspace is limited to {allowance:,} renewals per second", retry_after_ms=wait_ms)
@@ -151,7 +150,7 @@ class Tenants:
         now_ms = self._now_ms()
         bucket = self.buckets.get(keyspace)
         if bucket is None or bucket.limit != limit:
-            bucket = self.buckets[keyspace] = Bucket(limit, now_ms)
+            bucket = self.buckets[keyspace] = Bucket(limit)
         if wait_ms := bucket.take(cost, share=meter.usage.share or self._meters.equal_share, now_ms=now_ms):
             raise RateLimited(f"the keyspace is limited to {limit:,} operations per second", retry_after_ms=wait_ms)
 
@@ -161,10 +160,5 @@ def _grants_lease(operation: Operation) -> bool:
 
 
 def _refuse(operations: Sequence[Operation], adds: Callable[[Operation], bool], limit: str) -> None:
-    """Raise if any of the operations adds to what has reached its limit."""
-    adding = sum(map(adds, operations))
-    if adding == len(operations):
-        raise QuotaExceeded(f"the keyspace has reached {limit}")
-    if adding:
-        # Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets the others pass.
-        raise TooLarge(f"the keyspace has reached {limit}; send other operations in a frame of their own")
+    if error := traits.over_limit(operations, adds, QuotaExceeded(f"the keyspace has reached {limit}")):
+        raise error

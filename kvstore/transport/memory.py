@@ -18,11 +18,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from dataclasses import dataclass
 from functools import partial
 
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.frames import Removed, decode, encode, message_bytes_max
 from kvstore.transport.hello import Identity
 from kvstore.transport.protocol import GroupMessage, PeerHandler, SnapshotRefused
-from kvstore.transport.rate_limit import TokenBucket
 from kvstore.transport.settings import TransportSettings
 
 

@@ -17,11 +17,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_CHUNK_BYTES
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.tasks import Tasks
 from kvstore.transport.dial import Dialed
 from kvstore.transport.hello import HelloError, WebSocket
 from kvstore.transport.protocol import PeerHandler, SnapshotRefused
-from kvstore.transport.rate_limit import TokenBucket
 from kvstore.transport.settings import TransportSettings
 from kvstore.transport.snapshot_wire import (
     HEADER_BYTES_MAX,

@@ -12,13 +12,13 @@ from kvstore.base.cluster_secrets import NO_SECRET, effective_secrets
 from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused, Unauthenticated, Unavailable
 from kvstore.base.metrics import Metrics
+from kvstore.base.rate_limit import KEYS_MAX, Throttle
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant, Policy, hash_token
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.service.audit import EVENTS_BURST, AuditLog
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.principal import Principal
-from kvstore.service.throttle import KEYS_MAX, Throttle
 from tests.service.secured import bearer, credential, token
 
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.quiet_log import KEYS_MAX, REPEAT_SECONDS, QuietLog
-from kvstore.transport.rate_limit import TokenBucket
 
 
 def test_pauses_double_up_to_the_limit_and_are_spread() -> None:

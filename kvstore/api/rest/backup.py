@@ -51,6 +51,7 @@ from kvstore.base.limits import (
 )
 from kvstore.base.long_work import Steps
 from kvstore.base.metrics import Metrics
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.operations import Item, Mutation, Restore, Restored, TimedRestore, check_restore
 from kvstore.operations.imports import Import, ImportStep
 from kvstore.operations.traits import SCANNED_PER_COST
@@ -58,7 +59,6 @@ from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
-from kvstore.transport.rate_limit import TokenBucket
 
 logger = logging.getLogger(__name__)
 

@@ -25,6 +25,7 @@ from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind, Piece
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PieceInfo, PieceWriter
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_scope import BackupScope
@@ -34,7 +35,6 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.render import note
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
-from kvstore.transport.rate_limit import TokenBucket
 
 PARALLEL = 2
 READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds

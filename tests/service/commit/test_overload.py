@@ -175,7 +175,7 @@ def test_a_shed_snapshot_sends_nothing_and_a_renewal_passes_a_full_node(monkeypa
         with pytest.raises(Overloaded) as caught:
             await query(TakeSnapshot(0, b"", b"", 60_000))
         assert (caught.value.definite, world.sent) == (True, [])
-        monkeypatch.setattr(handlers, "CALLS_MAX", 10)
+        world.limit_calls(10)
         assert isinstance(await Request(world).send(), Overloaded)
         assert await query(RenewSnapshot(0, b"", b"", 60_000, token)) == 60_000
         opened.set()
@@ -185,12 +185,12 @@ def test_a_shed_snapshot_sends_nothing_and_a_renewal_passes_a_full_node(monkeypa
     run(scenario, nodes=1)
 
 
-def test_the_retry_of_a_decided_commit_is_never_refused(monkeypatch):
+def test_the_retry_of_a_decided_commit_is_never_refused():
     async def scenario(world):
         request = Request(world)
         result = await request.send()
         await world.shape()
-        monkeypatch.setattr(handlers, "CALLS_MAX", 0)
+        world.limit_calls(0)
         assert await request.send() == result
 
     run(scenario, nodes=1)

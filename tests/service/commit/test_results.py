@@ -153,7 +153,7 @@ def test_refusals_change_nothing(monkeypatch):
             assert (refused.code, refused.definite) == (Code.TOO_LARGE, True)
         monkeypatch.setattr(parts, "TXN_SHARDS_MAX", 1)
         assert "spans 2 shards" in (await world.execute(Txn(0, [], BOTH))).message
-        monkeypatch.setattr(handlers, "CALLS_MAX", 0)
+        world.limit_calls(0)
         assert isinstance(await world.execute(Txn(0, [], BOTH)), Overloaded)
         await world.wait_clean(0.2)
         assert await world.get(b"a", b"x") == [None, None]
@@ -220,7 +220,8 @@ async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
             node.start(handlers.Call(keyspace, frame, ANONYMOUS), Get(0, b"k"), answers.append)
     await asyncio.sleep(2)
     served = [one.results[0] for one in answers if isinstance(one, Results)]
-    assert ([served.count(keyspace) for keyspace in range(3)], node._ordinary.used) == (admitted, {})
+    assert [served.count(keyspace) for keyspace in range(3)] == admitted
+    assert (node._ordinary.calls.used, node._ordinary.bytes.used) == (0, 0)
 
 
 def test_a_commit_without_results_is_visible_to_the_next_read():

@@ -65,6 +65,12 @@ class World(Steps):
         super().__init__(patch)
         self.cluster, self.rng = cluster, rng
 
+    def limit_calls(self, calls):
+        """Lower handlers.CALLS_MAX on the running nodes."""
+        for service in self.services.values():
+            for allowance in (service._handlers._ordinary, service._handlers._renewals):
+                allowance.calls._total = calls
+
     def spawn(self, node, work):
         return self.cluster.machines[node].process.spawn(work, "request")
 
