@@ -5,7 +5,7 @@ Read core.py and driver.py first; kvstore/replica covers a single group. The oth
     replicas      lifecycle, replica_factory, ranges, split_apply, merge_apply, snapshots, keyspace_purge
     reads         the subpackage reads/
     writes        pacing, fair_turns, upkeep
-    elections     campaign_scheduler, campaign_limiter, hibernation, liveness
+    elections     campaigns, hibernation, liveness
     messages      outbox, peer_set, commit_piggyback, version_evidence
     storage       flush, defrag, backup, backup_source, hashes
     faults        fail_stop, slow_disk, rollback

@@ -25,8 +25,7 @@ import msgspec
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, BULK_READ_SHARE, SLICE_SECONDS
-from kvstore.host.campaign_limiter import CampaignLimiter
-from kvstore.host.campaign_scheduler import Campaign, Reason
+from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
 from kvstore.host.fair_turns import FairTurns
 from kvstore.host.hibernation import Hibernation

@@ -20,7 +20,7 @@ from functools import partial
 
 from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
 from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
-from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
+from kvstore.host.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import FailStopGuard

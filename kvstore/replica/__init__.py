@@ -2,9 +2,9 @@
 
 Read replica.py first. Imports go from a line of this table to earlier lines, and never to kvstore/host:
 
-    admission, backlog, weighing                 what work costs, and how much of it may wait
+    admission, backlog                           what work costs, and how much of it may wait
     requests, proposals, read_queue              requests and the queues in which they wait
-    environment, routes, bulk_reads, ...         node-wide services and self-contained rules
+    environment, frames, bulk_reads, ...         node-wide services and self-contained rules
     replica                                      accepts writes, produces Readys
     read_path                                    accepts and serves a replica's reads
     splits, merges, apply                        apply committed entries to a replica

@@ -9,21 +9,23 @@ A holder is not charged for time in which its renewals could not be applied. Two
 
 Invariant: both only delay expiry. A hold ends HOLD_MS_MAX after a lease's deadline, and the shard counts each lease's
            grace periods, so no load and no sequence of leader changes or restarts keeps an abandoned lease alive.
+Invariant: an outage never moves a deadline earlier, nor further than one TTL beyond the outage's end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from kvstore.operations import Mutation
 from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
 from kvstore.replica.countdown import Countdown, checkpoint_interval
 from kvstore.replica.environment import Environment
-from kvstore.replica.outages import Outage, Outages, extended_deadline, including
 from kvstore.replica.timer_queue import Running
 from kvstore.state.lease_records import SWEEP, lease_id
 from kvstore.state.shard import ShardState
 
+OUTAGES_MAX = 8  # beyond this, the shortest is forgotten
 GRACE_MS = 2_000  # the least, after a leader change; also the longest that a hold outlasts its cause
 GRACE_STEP_MS = 50  # grace periods are rounded up, so that leases share a step
 HOLD_MS_MAX = 30_000
@@ -32,6 +34,39 @@ BACKLOG_RENEWALS_MIN = 32  # in one entry; fewer late ones show a careless holde
 BACKLOG_SAMPLE = 8
 BACKLOG_MS = 1_000  # for how long such an entry counts
 SWEEP_RETRY_MS = 250
+
+
+class Outage(NamedTuple):
+    """A period in which the shard could not renew leases. Times are milliseconds on the boot clock."""
+
+    start: int
+    end: int
+    certain: bool  # False: it began at some time after `start`, and may have been brief
+
+
+Outages = tuple[Outage, ...]
+"""Ordered and disjoint."""
+
+
+def including(outages: Outages, *more: Outage) -> Outages:
+    joined: list[Outage] = []
+    for one in sorted((*outages, *more)):
+        if joined and one.start <= (last := joined[-1]).end:
+            joined[-1] = Outage(last.start, max(last.end, one.end), last.certain or one.certain)
+        else:
+            joined.append(one)
+    while len(joined) > OUTAGES_MAX:
+        joined.remove(min(joined[:-1], key=lambda one: one.end - one.start))
+    return tuple(joined)
+
+
+def extended_deadline(outages: Outages, *, started: int, deadline: int, ttl_ms: int) -> int:
+    """A lease is not charged for an outage, and afterwards has at least as long as the outage lasted, up to its TTL."""
+    for start, end, certain in outages:
+        if started < end:
+            uncharged = deadline + end - max(start, started) if certain else deadline
+            deadline = max(deadline, min(end + ttl_ms, max(uncharged, end + (end - start))))
+    return deadline
 
 
 class LeaseClock:

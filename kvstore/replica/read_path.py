@@ -22,7 +22,7 @@ from kvstore.base.limits import (
 from kvstore.operations import ReadOperation, Result, traits
 from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.replica.bulk_reads import BulkRead, is_bulk
-from kvstore.replica.feature_gate import check_features
+from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import Round
 from kvstore.replica.replica import Replica, bounded
 from kvstore.replica.requests import Answer, ReadRequest, ReplyTo, refusal

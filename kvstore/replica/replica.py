@@ -30,7 +30,7 @@ from kvstore.replica.backlog import RENEWAL, lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
-from kvstore.replica.feature_gate import check_features
+from kvstore.replica.frames import check_features, command_of, weigh
 from kvstore.replica.healing import Healing
 from kvstore.replica.lease_clock import LeaseClock
 from kvstore.replica.lock_waits import LockWaits
@@ -41,8 +41,6 @@ from kvstore.replica.read_queue import Reads
 from kvstore.replica.requests import AdminRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
-from kvstore.replica.weighing import weigh
-from kvstore.replica.write_command import command_of
 from kvstore.state.command import AdminCommand, DecodedWrite, PrepareMerge
 from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState

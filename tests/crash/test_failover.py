@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.host import campaign_scheduler
+from kvstore.host import campaigns
 from kvstore.testing import LocalCluster
 from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
@@ -79,7 +79,7 @@ async def test_rolling_restart_shows_clients_no_error(tmp_path: Path, monkeypatc
 async def test_survivors_that_split_the_votes_try_again_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both survivors campaign at the same moment and vote for themselves. They retry before the election timeout."""
     for name, value in (("FIRST_MS_MIN", 50), ("FIRST_MS_MAX", 50), ("STAGGER_MS", 0), ("STEP_MS", 0)):
-        monkeypatch.setattr(campaign_scheduler, name, value)
+        monkeypatch.setattr(campaigns, name, value)
     async with LocalCluster(nodes=3, election_ms=ELECTION_MS) as cluster, cluster.client() as kv:
         async with Load(kv, pause=0.01) as load:
             leader = await cluster.leader()

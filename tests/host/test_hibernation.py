@@ -12,8 +12,7 @@ from collections import Counter
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.host import campaign_limiter as turns
-from kvstore.host import campaign_scheduler as scheduler
+from kvstore.host import campaigns
 from kvstore.operations import Found
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
@@ -509,7 +508,7 @@ async def test_lease_reads_end_with_the_lease_however_long_it_sleeps() -> None:
 
 def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three hundred groups lose their leader at once, where eight campaigns may begin each 10 ms."""
-    monkeypatch.setattr(scheduler, "CAMPAIGNS_PER_STEP", 4)
+    monkeypatch.setattr(campaigns, "CAMPAIGNS_PER_STEP", 4)
     monkeypatch.setattr("kvstore.host.driver.CAMPAIGNS_PER_STEP", 4)
 
     @simulated
@@ -564,7 +563,7 @@ async def test_nobody_campaigns_where_no_quorum_could_answer() -> None:
 @pytest.mark.parametrize("patch", [1, 3])
 def test_few_campaigns_at_a_time_are_enough(patch: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also with groups among them that can't come to a decision: they wait for a peer that does not answer."""
-    monkeypatch.setattr(turns, "IN_FLIGHT_MAX", patch)
+    monkeypatch.setattr(campaigns, "IN_FLIGHT_MAX", patch)
 
     @simulated
     async def body() -> None:
@@ -593,7 +592,7 @@ def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each of the two replicas that are left refused the other one its vote, and had no turn itself: for ever."""
-    monkeypatch.setattr(turns, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(campaigns, "IN_FLIGHT_MAX", 2)
 
     @simulated
     async def body() -> None:

@@ -7,8 +7,7 @@ import pytest
 from kvstore.base.errors import Code
 from kvstore.base.versions import ClusterVersion
 from kvstore.operations.leases import GrantLease, RenewLease
-from kvstore.replica.lease_clock import GRACE_MS, HOLD_MS_MAX
-from kvstore.replica.outages import OUTAGES_MAX, Outage, extended_deadline, including
+from kvstore.replica.lease_clock import GRACE_MS, HOLD_MS_MAX, OUTAGES_MAX, Outage, extended_deadline, including
 from kvstore.state.leases import GRACES_MAX
 from tests.host.test_upkeep import assert_expiry, make_leader
 from tests.replica.merges import Mergers

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvstore.host.campaign_scheduler import AGAIN_MAX, FIRST_MS_MAX, FIRST_MS_MIN, Campaign, CampaignScheduler, Reason
+from kvstore.host.campaigns import AGAIN_MAX, FIRST_MS_MAX, FIRST_MS_MIN, Campaign, CampaignScheduler, Reason
 from kvstore.host.liveness import Liveness, PeerEvent
 
 UP, GONE, HEARD, QUIET = "up", "gone", "heard", "quiet"

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from kvstore.operations import Get
-from kvstore.replica.key_sample import KEYS, KEYS_A_SECOND, KeySample
+from kvstore.replica.split_hints import KEYS, KEYS_A_SECOND, KeySample
 
 
 def ask(sample: KeySample, key: bytes, count: int) -> None:

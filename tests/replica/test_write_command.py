@@ -8,7 +8,7 @@ import pytest
 from kvstore import __version__
 from kvstore.base.versions import ClusterVersion
 from kvstore.operations import Put, encode
-from kvstore.replica.write_command import command_of
+from kvstore.replica.frames import command_of
 from kvstore.wire.stream import Mutate
 from tests.state.machine import SESSION, STAMP, Machine
 

@@ -35,7 +35,7 @@ from kvstore.host.reads.rounds import ReadRounds
 from kvstore.host.reads.shared_rounds import SharedRounds
 from kvstore.operations import Found, Get, Result
 from kvstore.replica.environment import Environment
-from kvstore.replica.feature_gate import check_features
+from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import ROUNDS_MAX
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo

@@ -3,7 +3,7 @@
 Keys are scanned in slices of about 1 ms, yielding to the event loop in between. The scan costs a fraction of what the
 writes did and needs no counters on the write path. Concurrent writes make the result approximate, which is harmless.
 
-The load midpoint comes from a sample of recently requested keys (replica/key_sample).
+The load midpoint comes from a sample of recently requested keys (replica/split_hints).
 
 Invariant: a returned key is legal and inside the shard, and each half had a stored or requested key when examined.
 Called by: shard_split; placement/large_groups (record_sizes).

@@ -1,0 +1,91 @@
+"""What a replica decides about a frame before queuing it: whether it is allowed, its cost, and its log command.
+
+Invariant: nothing is proposed that a member could not decode. An activated shard proves that all members run 0.3.
+Invariant: weighing reads at most PROBED_KEYS_MAX keys, and no values, whatever the frame holds.
+Invariant: the leader chooses the command, so apply never depends on a node's configuration or its view of the cluster
+           version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.base.config import Phase
+from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.limits import FRAME_COST_MAX, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.base.versions import Feature
+from kvstore.operations import Get, Mutation, Put, ReadOperation, traits
+from kvstore.replica.admission import WINDOW_FIRST
+from kvstore.replica.environment import Environment
+from kvstore.replica.requests import refusal
+from kvstore.state.command import PRINCIPAL_BYTES_MAX, FingerprintedWrite, OwnedWrite, Write
+from kvstore.state.shard import ShardState
+from kvstore.storage.protocol import StateStore
+from kvstore.wire.stream import Mutate, Refused
+
+PROBED_KEYS_MAX = FRAME_COST_MAX
+PROBE_KEYS_MIN = 8  # charged for each range, since finding its start takes time too
+
+
+def check_features(
+    frame_id: int, operations: Sequence[Mutation | ReadOperation], state: ShardState, environment: Environment
+) -> Refused | None:
+    """Refuse operations that the cluster version or the keyspace does not allow."""
+    unusual = [
+        one for one in operations if not ((type(one) is Put or type(one) is Get) and len(one.key) <= KEY_BYTES_MAX)
+    ]
+    if not unusual:
+        return None
+    longest = max(map(traits.longest_key, unusual))
+    if longest > KEY_BYTES_MAX:
+        known = (state.settings, environment.settings_of(state.descriptor.keyspace))
+        if not any(settings is not None and settings.long_keys for settings in known):
+            message = (
+                f"a key or range bound has {longest} bytes; at most {KEY_BYTES_MAX} are allowed, "
+                f"or {LONG_KEY_BYTES_MAX} in a keyspace created with long keys"
+            )
+            return refusal(frame_id, Code.TOO_LARGE, message)
+    version = environment.cluster_version
+    if version.allows(Feature.HISTORY) or state.settings is not None:
+        return None
+    proposed = [one for one in unusual if isinstance(one, Mutation)]  # a read reaches no other member
+    feature = Feature.HISTORY if longest > KEY_BYTES_MAX else traits.missing_feature(proposed, version)
+    return None if feature is None else refusal(frame_id, Code.UNAVAILABLE, version.refusal(feature))
+
+
+def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor) -> int:
+    """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be."""
+    prefix, left = keyspace_prefix(shard.keyspace), PROBED_KEYS_MAX
+
+    def keys_in(start: bytes, end: bytes, limit: int) -> int:
+        nonlocal left
+        low, high = max(prefix + start, shard.start), min(prefix + end, shard.end) if end else shard.end
+        if low >= high:
+            return 0
+        if left <= 0:
+            return limit
+        try:
+            found, last = store.live_keys(low, high, limit=(probed := min(limit, left)))
+        except DamagedRecord:  # applying the entry reports it
+            return limit
+        left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
+        return min(limit, len(found)) if last is None else limit
+
+    return min(traits.cost(operations, 0, keys_in), WINDOW_FIRST)
+
+
+def command_of(frame: Mutate, environment: Environment) -> Write:
+    if not frame.principal and not frame.fingerprint:
+        return Write(frame.version, frame.session, frame.low, frame.issued_at, frame.operations)
+    config, version = environment.config, environment.cluster_version
+    session, rest = frame.session, (frame.low, frame.issued_at, frame.operations)
+    if frame.principal and session and config.root_tokens and version.allows(Feature.POLICY):
+        alias = session + frame.principal.encode()[:PRINCIPAL_BYTES_MAX]
+        # Before that, a retry may reach a node that does not authenticate and can only find the shared id.
+        if config.auth_mode == Phase.REQUIRE:
+            session, alias = alias, session
+        return OwnedWrite(frame.version, session, *rest, frame.fingerprint, alias)
+    if frame.fingerprint and version.allows(Feature.REQUEST_FINGERPRINT):
+        return FingerprintedWrite(frame.version, session, *rest, frame.fingerprint)
+    return Write(frame.version, session, *rest)
