@@ -40,7 +40,7 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.replica.read_path:add_read",
-                "if replica.failed or replica.state is None or not replica.is_leader:",
+                "if replica.failed or state is None or replica.raw.role != _LEADER:",
                 "if replica.state is not None and not replica.failed and not replica.is_leader:\n"
                 "                _serve(replica, request)\n"
                 "                return None\n"

@@ -28,17 +28,18 @@ from kvstore.replica.replica import Replica, bounded
 from kvstore.replica.requests import Answer, ReadRequest, ReplyTo, refusal
 from kvstore.state.locks import LOCKED
 from kvstore.wire.stream import LINEARIZABLE, Read, Refused, Results
-from raft import ReadState
+from raft import ReadState, Role
+
+_LEADER, _LEASE = Role.LEADER, ReadMode.LEASE  # looking up an enum member costs as much as a call
 
 
 def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
     """Answer a frame of reads immediately if possible. Otherwise queue it for a round, or refuse it."""
-    if replica.state is not None and (
-        refused := check_features(frame.id, operations, replica.state, replica.environment)
-    ):
+    state, environment = replica.state, replica.environment
+    if state is not None and (refused := check_features(frame.id, operations, state, environment)):
         reply(refused)
         return None
-    now_ms = replica.environment.clock.boot_ms()
+    now_ms = environment.clock.boot_ms()
     request = ReadRequest(
         frame_id=frame.id,
         reply=reply,
@@ -51,10 +52,10 @@ def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], rep
     )
     try:
         if frame.max_staleness_ms == LINEARIZABLE:
-            if replica.failed or replica.state is None or not replica.is_leader:
+            if replica.failed or state is None or replica.raw.role != _LEADER:
                 reply(replica.refuse_as_follower(frame, operations))
                 return None
-            if replica.environment.config.read_mode == ReadMode.LEASE:
+            if environment.config.read_mode == _LEASE:
                 replica.reads.need_timers += 1  # periodic heartbeats renew the leader lease
                 if _answer_by_lease(replica, request):
                     return None if request.reply is None else request  # it waits for its turn
@@ -220,16 +221,16 @@ def _read(replica: Replica, request: ReadRequest, operations: Sequence[ReadOpera
 
 
 def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], age_ms: int, *, may_wait: bool) -> None:
-    state, metrics = replica.state, replica.environment.metrics
+    state, count = replica.state, len(results)
     assert state is not None
-    replica.operations_read += len(results)
+    replica.operations_read += count
     if request.max_staleness_ms == LINEARIZABLE:
-        metrics.reads_linearizable += len(results)
+        replica.environment.metrics.reads_linearizable += count
         answer = Results(request.frame_id, replica.stamp_now(), results)
     else:
-        metrics.reads_stale += len(results)
+        replica.environment.metrics.reads_stale += count
         answer = Results(request.frame_id, replica.stamp_now(), results, state.applied_index, age_ms)
-    if state.locks.parts and may_wait:
+    if may_wait and state.locks.parts:
         replica.lock_waits.answer(request, answer)
     else:
         request.answer(answer)
