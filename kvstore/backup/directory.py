@@ -9,8 +9,9 @@ Invariant: a piece is reused only after all its checksums are verified.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -18,12 +19,12 @@ from kvstore.backup import manifest
 from kvstore.backup.cover import overlap
 from kvstore.backup.files import MANIFEST, PIECE, BackupFiles
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.lock import LOCK_FILE, locked
 from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
-from kvstore.system.private_files import make_private_directory
+from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 RESUME_MS_MAX = 24 * 3_600_000
 """Older pieces are fetched again, to bound the time span of a backup."""
+LOCK_FILE = "backup.lock"
 PACKED = "packed.tar" + PART
 SNAPSHOTS = "snapshots.json"  # the tokens of an unfinished backup
 _OTHER_FILES = (MANIFEST + PART, PACKED, LOCK_FILE, SNAPSHOTS)
@@ -59,7 +60,7 @@ class BackupDirectory:
 
     def _take_lock(self) -> None:
         try:
-            self._lock.enter_context(locked(self.path))
+            self._lock.enter_context(_locked(self.path))
         except FileExistsError:
             raise DirectoryRefused(
                 f"a backup is being written to {self.path} already; if it was killed, delete {LOCK_FILE} there"
@@ -131,3 +132,22 @@ class BackupDirectory:
         self._drop_unlisted(finished)
         sync_folder(self.path)
         manifest.write(self.path, finished)
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Raises BlockingIOError if another process holds the flock, or FileExistsError if LOCK_FILE exists.
+
+    LOCK_FILE is for platforms without flock. Unlike a flock, it outlives a process that is killed.
+    """
+    with ExitStack() as release:
+        try:
+            import fcntl
+        except ImportError:
+            (folder / LOCK_FILE).touch(FILE_MODE, exist_ok=False)
+            release.callback((folder / LOCK_FILE).unlink, missing_ok=True)
+        else:
+            descriptor = os.open(folder, os.O_RDONLY)
+            release.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield

@@ -40,7 +40,7 @@ KVCTL = {
     "doctor": "diagnosis.doctor:doctor",
     "check": "diagnosis.check:check",
     "explain": "diagnosis.explain:explain",
-    "whoami": "admin.whoami:whoami",
+    "whoami": "admin.tokens:whoami",
     "status": "admin.cluster:status",
     "members": "admin.cluster:members",
     "keyspaces": "admin.keyspaces:keyspaces",

@@ -4,7 +4,7 @@
     cluster (8)               prefix of the SHA-256 of the cluster id
     sender (16)               node id
     boots (4) | counter (8)   process starts, and datagrams sent since the last start
-    payload                   in form 2, a 16-byte tag and the ciphertext (gossip/cipher)
+    payload                   in form 2, a 16-byte tag and the ciphertext (DatagramCipher)
     mac (32)                  HMAC-SHA-256 of the preceding bytes, in form 1
 
 Version 0.2 cannot read form 2. Form 1 is always accepted, since a joining node does not know the cluster version yet.
@@ -32,7 +32,6 @@ from collections.abc import Iterable, Sequence
 from enum import StrEnum
 
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
-from kvstore.gossip.cipher import TAG_BYTES, DatagramCipher
 
 DATAGRAM_BYTES_MAX = 1_400
 """Fits an Ethernet frame with every header that tunnels add, so that nothing is fragmented."""
@@ -55,6 +54,7 @@ PAYLOAD_BYTES_MAX = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES
 
 Seen = tuple[bytes, int, int]
 """(16-byte node id, boots, counter): the highest number seen from a sender."""
+TAG_BYTES = 16  # of an encrypted payload
 
 
 class Refusal(StrEnum):
@@ -221,3 +221,35 @@ class PacketAuthenticator:
     def forget(self, node: str) -> None:
         """Drop the member's window. A replay can then revive it, but only until it fails probes and expires again."""
         self._windows.pop(bytes.fromhex(node), None)
+
+
+class DatagramCipher:
+    """Encrypts datagram payloads with AES-256-SIV (RFC 5297).
+
+    The datagram header is the nonce. A node restored from a copy repeats headers, which would break GCM or ChaCha20.
+    With SIV, a repeat reveals only whether two datagrams are identical. SIV also needs no randomness, so simulations
+    replay.
+
+    `cryptography` is imported on first use, since nodes without a secret do not need it.
+    """
+
+    def __init__(self, secret: bytes, cluster: str) -> None:
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+        from cryptography.hazmat.primitives.hashes import SHA256
+        from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+        assert secret
+        derivation = HKDF(SHA256(), length=64, salt=cluster.encode(), info=b"kvstore gossip encryption")
+        self._aead = AESSIV(derivation.derive(secret))
+
+    def encrypt(self, header: bytes, payload: bytes) -> bytes:
+        return self._aead.encrypt(payload, [header])
+
+    def decrypt(self, header: bytes, ciphertext: bytes) -> bytes | None:
+        """None if the key is wrong, or the header or ciphertext was altered."""
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            return self._aead.decrypt(ciphertext, [header])
+        except InvalidTag:
+            return None

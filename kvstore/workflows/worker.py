@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import cached_property
@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.tasks import spawn, stop
-from kvstore.workflows.client import Workflows
+from kvstore.runs.records import Run
+from kvstore.workflows.client import Ending, Workflows
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.eager import EagerWorkflows
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_membership import Membership, Settings
 from kvstore.workflows.worker_runner import Catalog
@@ -139,3 +139,28 @@ def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:
     if not catalog:
         raise ValueError("a worker needs at least one workflow")
     return catalog
+
+
+class EagerWorkflows(Workflows[C]):
+    """Eager start: a worker creates a run as its owner, and passes the result to callers in its own process.
+
+    This saves the claim, and the reads and the watch of `result`. What the worker cannot do takes the ordinary path.
+    """
+
+    def __init__(self, kv: C, membership: Callable[[], Membership | None]) -> None:
+        super().__init__(kv)
+        self._membership = membership
+
+    async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
+        membership = self._local()
+        created = membership.start(run, arguments) if membership else None
+        await (super()._create(kv, run, arguments) if created is None else created)
+
+    def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
+        membership = self._local()
+        return membership.ending(run_id) if membership else None
+
+    def _local(self) -> Membership | None:
+        """None on another loop, such as that of workflow code, so that the client refuses the call."""
+        membership = self._membership()
+        return membership if membership and membership.loop is asyncio.get_running_loop() else None

@@ -4,8 +4,7 @@ import itertools
 import random
 
 from kvstore.base.cluster_secrets import NO_SECRET
-from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, PAYLOAD_BYTES_MAX, Refusal
-from kvstore.gossip.cipher import DatagramCipher
+from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, PAYLOAD_BYTES_MAX, DatagramCipher, Refusal
 from tests.gossip.test_authentication import ONE, OTHER, SECRET, changed, seal
 
 

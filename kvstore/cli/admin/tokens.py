@@ -1,4 +1,4 @@
-"""kvctl tokens: create, list, update, rotate and revoke credentials.
+"""kvctl tokens and whoami: create, list, update, rotate and revoke credentials, and show the caller's.
 
 Invariant: without -o json, a new token is the only text on stdout, so it can be redirected to a file.
 """
@@ -16,6 +16,7 @@ from kvstore.base.policy_document import Access, GrantEntry, check_credential_na
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.records import readable
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, target_options
@@ -194,3 +195,30 @@ def _expiry_text(row: dict[str, Any]) -> str:
 
 def _time_text(unix_ms: int | None) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms / 1_000)) if unix_ms else ""
+
+
+@click.command()
+@kvctl_command
+async def whoami(target: Target) -> None:
+    """Show your name, role and grants."""
+    async with target.rest() as rest:
+        try:
+            identity = await rest.get("/v1/whoami")
+        except CommandFailed as failed:
+            if failed.code != "NOT_FOUND":
+                raise
+            await rest.get("/v1/status")  # confirms that this is a node; version 0.2 has no authentication
+            identity = {"name": "", "role": "admin", "grants": [], "authentication": False}
+    if target.json:
+        print_json(identity)
+    elif not identity["authentication"]:
+        click.echo("Authentication is off: every caller has full access.")
+    else:
+        print_table(("NAME", "ROLE"), [(identity["name"] or "(anonymous)", identity["role"] or "none")])
+        rows = [
+            (grant["keyspace"], grant["access"], readable(field_bytes(grant, "prefix")) or "(all keys)")
+            for grant in identity["grants"]
+        ]
+        if rows:
+            click.echo()
+            print_table(("KEYSPACE", "ACCESS", "PREFIX"), rows)
