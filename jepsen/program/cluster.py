@@ -19,7 +19,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.key_groups import is_legal_cut
 from kvstore.base.shards import user_bounds
 from kvstore.client import Client
-from kvstore.testing.partitions import Group, check_node, sides_of
+from kvstore.testing.links import Group, check_node, sides_of
 
 WAIT_SECONDS = 60.0  # outlasts any default fault
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,6 +17,26 @@ from kvstore.base.config import NodeConfig
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.node import Node
 from kvstore.transport.peer_dialer import PeerDialer
+
+Group = str | Iterable[str]
+
+
+def check_node(name: str, nodes: Collection[str]) -> None:
+    if name not in nodes:
+        raise ValueError(f"unknown node {name!r}; the nodes are {', '.join(nodes)}")
+
+
+def sides_of(groups: Sequence[Group], nodes: Collection[str]) -> dict[str, int]:
+    """Number the named nodes by their group. The remaining nodes form one more group. Raises ValueError."""
+    sides: dict[str, int] = {}
+    for number, group in enumerate(groups):
+        for name in [group] if isinstance(group, str) else group:
+            check_node(name, nodes)
+            if sides.setdefault(name, number) != number:
+                raise ValueError(f"{name} is in more than one group")
+    if len({sides.get(name) for name in nodes}) < 2:
+        raise ValueError("a partition needs nodes on at least two sides")
+    return sides
 
 
 class Links:

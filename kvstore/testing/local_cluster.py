@@ -30,12 +30,11 @@ from kvstore.base.limits import MIB
 from kvstore.client import Client, SyncClient
 from kvstore.client.loop_thread import LoopThread
 from kvstore.node import Node
-from kvstore.testing.access import client_options
-from kvstore.testing.links import Links, PartitionableNode
-from kvstore.testing.partitions import Group, check_node, sides_of
+from kvstore.testing.links import Group, Links, PartitionableNode, check_node, sides_of
 from kvstore.testing.pause import Pause
 from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
+from kvstore.testing.secure import client_options
 
 START_SECONDS_MAX = 30.0
 SETTLE_SECONDS = 0.01  # lets the loop handle what arrived before a fault

@@ -20,10 +20,10 @@ from kvstore.base.config import ETCD_KEYSPACE
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.client.tcp import ClosingConnector
-from kvstore.testing.access import client_options
 from kvstore.testing.polling import POLL_SECONDS as POLL_SECONDS  # both were released in this module
 from kvstore.testing.polling import until as until
 from kvstore.testing.ports import free_port
+from kvstore.testing.secure import client_options
 from kvstore.testing.serve_process import ServeProcess
 
 START_SECONDS_MAX = 30.0

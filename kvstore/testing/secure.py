@@ -1,10 +1,11 @@
-"""Throwaway credentials for a cluster that runs with a secret, TLS and authentication."""
+"""Throwaway credentials for a cluster that runs with a secret, TLS and authentication, and its clients' options."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from kvstore.transport.certificates import make_ca, make_node
 
@@ -25,3 +26,12 @@ def secure_flags(folder: Path, hosts: Sequence[str] = ("127.0.0.1",)) -> list[st
         "--cluster-secret-file": "secret",
     }
     return [word for flag, name in files.items() for word in (flag, str(folder / name))]
+
+
+def client_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """`options` with the cluster's CA, and with its root token unless they choose an identity, even `token=None`."""
+    if options.get("connector") is not None:
+        return dict(options)
+    if options.keys() & {"token", "token_file", "cert_file"}:
+        defaults = {"ca_file": defaults.get("ca_file")}
+    return {**defaults, **options}
