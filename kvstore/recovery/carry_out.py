@@ -26,7 +26,7 @@ from kvstore.operations import Put, encode
 from kvstore.recovery.findings import Report, save_report
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.revisions import raised_image, raising_operation
-from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey_replicas
+from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_structural_entry, survey_replicas
 from kvstore.state.command import DecodedWrite, Write, encode_payload
 from kvstore.state.shard_meta import decode_meta, encode_meta
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity, ShardImage
@@ -107,9 +107,9 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
     writes = []
     if replica.last_index > log.last_index():
         writes.append(LogWrite(group=group, reset=(replica.applied, node.state.shards()[group].applied_term)))
-    reshaped = first_reshape(log, replica.applied) if not writes else 0
-    if reshaped:  # overwrite it with an empty entry, which truncates the rest of the log
-        empty = Entry(log.term(reshaped), reshaped, EntryKind.NORMAL, b"")
+    structural = first_structural_entry(log, replica.applied) if not writes else 0
+    if structural:  # overwrite it with an empty entry, which truncates the rest of the log
+        empty = Entry(log.term(structural), structural, EntryKind.NORMAL, b"")
         writes.append(LogWrite(group=group, entries=[empty]))
     if log.identity.damaged_at:
         intact = msgspec.structs.replace(log.identity, damaged_at=0)

@@ -27,21 +27,21 @@ def entries_after(log: GroupLog, applied: int) -> Iterator[Entry]:
             index = entry.index + 1
 
 
-def reshapes(entry: Entry) -> bool:
+def is_structural(entry: Entry) -> bool:
     """Whether the entry changes the shard's members or range. Raises DamagedRecord."""
     if entry.kind == EntryKind.CONF_CHANGE:
         return True
-    return bool(entry.data) and decode_payload(entry.data).reshape is not None
+    return bool(entry.data) and decode_payload(entry.data).admin_command is not None
 
 
 @contextlib.contextmanager
 def replayed(store: StateStore, group: int, log: GroupLog) -> Iterator[ShardState]:
-    """The state before the first entry that `reshapes`. Raises DamagedRecord, and AssertionError like any apply."""
+    """The state before the first structural entry. Raises DamagedRecord, and AssertionError like any apply."""
     scratch = _Undoable(store)
     try:
         state = ShardState.load(group, store.shards()[group], store.sessions(group), cast(ShardData, scratch))
         for entry in entries_after(log, state.applied_index):
-            if reshapes(entry):
+            if is_structural(entry):
                 break
             if entry.data:
                 stamp, _, writes = decode_entry(entry.data)

@@ -25,7 +25,7 @@ from kvstore.meta.policy import Policy, read_policy
 from kvstore.meta.shard_ids import take_next
 from kvstore.recovery.records import PolicySeen, RecordsSeen
 from kvstore.recovery.references import References, references_of
-from kvstore.recovery.replay import entries_after, replayed, reshapes
+from kvstore.recovery.replay import entries_after, is_structural, replayed
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import ConfTuple, decode_meta
 from kvstore.storage.errors import DirectoryLost
@@ -223,7 +223,7 @@ def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> 
         last_index=image.applied_index if behind else log.last_index(),
         last_term=image.applied_term if behind else log.term(log.last_index()),
         applied=image.applied_index,
-        reshaped_at=0 if behind else first_reshape(log, image.applied_index),
+        reshaped_at=0 if behind else first_structural_entry(log, image.applied_index),
         conf_state=image.conf_state,
         descriptor=meta.descriptor,
         revision=meta.revision,
@@ -231,7 +231,7 @@ def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> 
     )
 
 
-def first_reshape(log: GroupLog, applied: int) -> int:
+def first_structural_entry(log: GroupLog, applied: int) -> int:
     """Return the index of the first membership change, split or merge step after `applied`, or 0. Raises
     DamagedRecord."""
-    return next((entry.index for entry in entries_after(log, applied) if reshapes(entry)), 0)
+    return next((entry.index for entry in entries_after(log, applied) if is_structural(entry)), 0)

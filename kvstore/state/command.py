@@ -129,7 +129,7 @@ class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
     commands: list[Command]
 
     @property
-    def reshape(self) -> AdminCommand | None:
+    def admin_command(self) -> AdminCommand | None:
         """The entry's admin command, if any. It is always alone in its entry."""
         first = self.commands[0] if self.commands else None
         return None if first is None or isinstance(first, Write) else first

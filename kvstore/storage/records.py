@@ -127,10 +127,6 @@ def decode_struct(key: bytes, raw: bytes, kind: type[T]) -> T:
         raise DamagedRecord(f"the record {key!r} is not a {kind.__name__}: {error}") from error
 
 
-def encode_hard_state(key: bytes, state: HardState) -> bytes:
-    return encode_struct(key, (state.term, state.vote, state.commit))
-
-
 def decode_hard_state(key: bytes, raw: bytes) -> HardState:
     """Raises DamagedRecord."""
     return HardState(*decode_struct(key, raw, tuple[int, int, int]))

@@ -120,7 +120,7 @@ class _End:
         self.peer_wall_ms = peer.identity.wall_ms()
         self.other: _End | None = None
         self.open = True
-        self.under_way_bytes = 0
+        self.in_flight_bytes = 0
         self._network = owner.network
         self._loop = asyncio.get_running_loop()
         self._last_arrival = 0.0
@@ -131,7 +131,7 @@ class _End:
 
     def push(self, on_arrival: Callable[[], None], size: int = 0) -> None:
         """Schedule in-order delivery of that many bytes to this endpoint."""
-        self.under_way_bytes += size
+        self.in_flight_bytes += size
         if self._network.is_cut(self.peer_node, self.owner.node) or self._held:
             self._held.append((on_arrival, size))
             return
@@ -156,7 +156,7 @@ class _End:
             self._silence = None
         held, self._held = self._held, deque()
         for on_arrival, size in held:
-            self.under_way_bytes -= size
+            self.in_flight_bytes -= size
             self.push(on_arrival, size)
 
     def shut(self) -> None:
@@ -173,7 +173,7 @@ class _End:
 
     def _arrive(self) -> None:
         on_arrival, size = self._lane.popleft()
-        self.under_way_bytes -= size
+        self.in_flight_bytes -= size
         if self.open:
             on_arrival()
 
@@ -235,7 +235,7 @@ class MemoryTransport:
     def send(self, node: str, messages: list[GroupMessage], *, at_once: bool = False) -> bool:
         peer = self._peers.get(node)
         other = peer.end.other if peer is not None and peer.end is not None else None
-        if other is None or other.under_way_bytes + _bytes_max(messages) > self.network.settings.queue_bytes_max:
+        if other is None or other.in_flight_bytes + _bytes_max(messages) > self.network.settings.queue_bytes_max:
             self.messages_dropped += len(messages)
             return False
         if not self.network.loses(self.node, node):

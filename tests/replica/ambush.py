@@ -32,7 +32,7 @@ def _holds_split(replica: Replica) -> bool:
         return False
     entries = replica.log.entries(low=state.applied_index + 1, high=high, bytes_max=ENTRIES_BYTES_MAX)
     payloads = [decode_payload(entry.data) for entry in entries if entry.data and entry.kind is EntryKind.NORMAL]
-    return any(isinstance(payload.reshape, Split) for payload in payloads)
+    return any(isinstance(payload.admin_command, Split) for payload in payloads)
 
 
 def _has_unflushed_child(node: SimNode) -> bool:

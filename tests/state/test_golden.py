@@ -121,7 +121,7 @@ def test_split() -> None:
     data = b"\x01\x92\xcf\x00\x00\x01\x8b\xcf\xe5h{\x91\x96\x02\x03\x09\xc4\x05\x00\x00\x00\x01m(\xcd\x13\x88"
     split = Split(version=3, conf=9, key=b"\0\0\0\1m", child=40, left_bytes=5_000)
     assert encode_payload(1_700_000_000_123, [split]) == data
-    assert decode_payload(data).reshape == split
+    assert decode_payload(data).admin_command == split
 
 
 def test_restore() -> None:

@@ -182,7 +182,7 @@ def test_a_barred_target_takes_nothing_in() -> None:
 
 def test_the_steps_survive_their_bytes() -> None:
     for step in (prepare_of(RIGHT, LEFT), CommitMerge(4, 6, RIGHT, 12, 3), RollbackMerge(12), BarMerge(4, 6)):
-        assert decode_payload(encode_payload(7, [step])).reshape == step
+        assert decode_payload(encode_payload(7, [step])).admin_command == step
 
 
 def _decoded(frame: Write) -> DecodedWrite:

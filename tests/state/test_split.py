@@ -40,7 +40,7 @@ def split_of(state: ShardState, key: bytes, child: int, *, left_bytes: int = 0) 
 
 def apply_split(state: ShardState, split: Split, *, stamp: int = STAMP) -> ShardState | Failure:
     """As a follower does: through the bytes of the entry."""
-    found = decode_payload(encode_payload(stamp, [split])).reshape
+    found = decode_payload(encode_payload(stamp, [split])).admin_command
     assert found == split
     return state.apply_split(state.applied_index + 1, max(1, state.applied_term), stamp, found)
 
@@ -281,12 +281,12 @@ def _check_replay(ground: Ground) -> None:
     before: dict[bytes, Record] = {}
     for data in first.log:
         payload = decode_payload(data)
-        if payload.reshape is None:
+        if payload.admin_command is None:
             machine.entry_of(data)
         else:
-            assert isinstance(payload.reshape, Split)
+            assert isinstance(payload.admin_command, Split)
             bounds = machine.state.descriptor
-            apply_split(machine.state, payload.reshape, stamp=payload.stamp)
+            apply_split(machine.state, payload.admin_command, stamp=payload.stamp)
             behind = machine.state.descriptor.end
             # What is cut off is the child's from here on: the rest of the replay must leave it alone.
             before |= {key: record for key, record in machine.store.records.items() if behind <= key < bounds.end}
