@@ -48,13 +48,13 @@ _SIGNED = 1
 _ENCRYPTED = 2
 _ALL_SEEN = (1 << WINDOW) - 1
 
+TAG_BYTES = 16  # of an encrypted payload
 OVERHEAD_BYTES = _HEAD_BYTES + _MAC_BYTES
 """Always includes the signature, so that records still fit after a secret is added."""
 PAYLOAD_BYTES_MAX = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES
 
 Seen = tuple[bytes, int, int]
 """(16-byte node id, boots, counter): the highest number seen from a sender."""
-TAG_BYTES = 16  # of an encrypted payload
 
 
 class Refusal(StrEnum):
