@@ -50,14 +50,14 @@ class Load:
         self._client = client
         self._pause = pause
         self._stopping = False
-        self.told = Outcomes()
+        self.outcomes = Outcomes()
         self.writes: list[tuple[float, float]] = []  # (begun, acknowledged), of the counters, by time.monotonic
         self._counted = asyncio.Event()
         self._tasks = [asyncio.ensure_future(self._count(b"count-%d" % n)) for n in range(PUT_WRITERS)]
         self._tasks += [asyncio.ensure_future(self._write_unique(n)) for n in range(UNIQUE_WRITERS)]
         for n in range(INCREMENT_KEYS):
             key = b"increments-%d" % n
-            self.told.increments[key] = Increments()
+            self.outcomes.increments[key] = Increments()
             self._tasks += [asyncio.ensure_future(self._increment(key)) for _ in range(INCREMENTERS)]
 
     async def _count(self, key: bytes) -> None:
@@ -67,11 +67,11 @@ class Load:
             began = time.monotonic()
             try:
                 await self._client.put(key, b"%d" % number, timeout=PATIENT_SECONDS)
-                self.told.counters[key] = number
+                self.outcomes.counters[key] = number
                 self.writes.append((began, time.monotonic()))
                 self._counted.set()
             except KVError as error:
-                self.told.errors.append(error)
+                self.outcomes.errors.append(error)
             await asyncio.sleep(self._pause)
 
     async def _write_unique(self, writer: int) -> None:
@@ -81,18 +81,18 @@ class Load:
             key = b"unique-%d-%06d" % (writer, number)
             try:
                 await self._client.put(key, key * 4, timeout=UNIQUE_SECONDS)
-                self.told.acknowledged[key] = key * 4
+                self.outcomes.acknowledged[key] = key * 4
             except KVError as error:
-                (self.told.refused if error.definite else self.told.unknown).add(key)
+                (self.outcomes.refused if error.definite else self.outcomes.unknown).add(key)
             await asyncio.sleep(self._pause)
 
     async def _increment(self, key: bytes) -> None:
-        outcomes = self.told.increments[key]
+        outcomes = self.outcomes.increments[key]
         while not self._stopping:
             try:
                 known = await self._client.get(key, timeout=PATIENT_SECONDS)
             except KVError as error:
-                self.told.errors.append(error)
+                self.outcomes.errors.append(error)
                 continue
             outcomes.in_flight += 1
             try:
@@ -105,7 +105,7 @@ class Load:
             except Conflict:
                 pass  # another task was quicker
             except KVError as error:
-                self.told.errors.append(error)
+                self.outcomes.errors.append(error)
                 outcomes.unknown += not error.definite
             finally:
                 outcomes.in_flight -= 1
@@ -142,17 +142,17 @@ class Load:
     async def check(self) -> None:
         """Assert that linearizable reads agree with the recorded outcomes. Writers may keep running."""
         kv = self._client
-        for key, least in list(self.told.counters.items()):
+        for key, least in list(self.outcomes.counters.items()):
             value = await kv.get(key, timeout=PATIENT_SECONDS)
             assert value is not None, key
             assert int(value) >= least, (key, value, least)
-        for key, outcomes in self.told.increments.items():
+        for key, outcomes in self.outcomes.increments.items():
             before = outcomes.acknowledged
             count = int(await kv.get(key, timeout=PATIENT_SECONDS) or b"0")
             assert before <= count, (key, count, outcomes)
             assert count <= outcomes.acknowledged + outcomes.unknown + outcomes.in_flight, (key, count, outcomes)
-        acknowledged = dict(self.told.acknowledged)
-        refused = sorted(self.told.refused)
+        acknowledged = dict(self.outcomes.acknowledged)
+        refused = sorted(self.outcomes.refused)
         found = {item.key: item.value async for item in kv.scan(prefix=b"unique-", timeout=PATIENT_SECONDS)}
         lost = [key for key, value in acknowledged.items() if found.get(key) != value]
         assert not lost, f"{len(lost)} acknowledged writes are lost: {lost[:5]}"
@@ -160,7 +160,7 @@ class Load:
         assert not risen, f"{len(risen)} refused writes were applied: {risen[:5]}"
 
     def summary(self) -> str:
-        outcomes = self.told
+        outcomes = self.outcomes
         counted = sum(outcomes.counters.values())
         added = sum(one.acknowledged for one in outcomes.increments.values())
         unknown = len(outcomes.unknown) + sum(one.unknown for one in outcomes.increments.values())

@@ -105,10 +105,10 @@ async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> No
                 await _moved_away(cluster, "n1")
                 await load.stop()
                 await load.check()
-                assert not load.told.errors, load.told.errors[:3]
+                assert not load.outcomes.errors, load.outcomes.errors[:3]
                 # With a deadline this short a write may end between the moment in which the disk is full and that in
                 # which another node leads; on a busy machine that takes some tenths of a second.
-                assert len(load.told.refused) < 100, "a second, at the pace of these writers"
+                assert len(load.outcomes.refused) < 100, "a second, at the pace of these writers"
             # It comes to lead again by an election, and gives the leadership away again.
             async with cluster.client(timeout=15) as kv:
                 await _lead(cluster, "n1")

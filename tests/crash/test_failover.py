@@ -36,7 +36,7 @@ async def test_writes_go_on_soon_after_the_leader_was_killed(tmp_path: Path, kil
             await cluster.wait_ready()
         await load.stop()
         await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
 
 
 @pytest.mark.slow
@@ -53,7 +53,7 @@ async def test_paused_leader_is_replaced_and_follows_when_it_wakes(tmp_path: Pat
         await cluster.wait_ready()
         await load.stop()
         await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
         assert await cluster.leader() != paused
     print(f"leader paused to next accepted write: {wait:.2f} s")
 
@@ -71,9 +71,9 @@ async def test_rolling_restart_shows_clients_no_error(tmp_path: Path, monkeypatc
         await load.check()
         writes = [ended - began for began, ended in load.writes]
         print(f"rolling restart: {load.summary()}; slowest put {max(writes):.2f} s")
-        assert not load.told.errors, load.told.errors[:3]
-        assert not load.told.refused
-        assert not load.told.unknown
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
+        assert not load.outcomes.refused
+        assert not load.outcomes.unknown
 
 
 async def test_survivors_that_split_the_votes_try_again_soon(monkeypatch: pytest.MonkeyPatch) -> None:

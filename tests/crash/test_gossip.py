@@ -126,7 +126,7 @@ async def test_a_flood_of_noise_evicts_nobody(tmp_path: Path) -> None:
             assert {"forged", "size", "version"} <= set(refused)
         await load.stop()
         await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
         await all_alive(cluster)
         for name in cluster.nodes:
             for other in cluster.nodes:
@@ -179,7 +179,7 @@ async def test_the_secret_is_changed_by_its_file_while_clients_write(tmp_path: P
         await _until_logged(cluster, "n1", "cluster secret not reloaded", since=before)
         await load.stop()
         await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
         for name in cluster.nodes:
             for other in cluster.nodes:
                 assert "dead" not in [state for *_, state in told(cluster, name, other, since[name])]

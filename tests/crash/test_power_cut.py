@@ -48,6 +48,6 @@ async def test_power_cut_loses_nothing_that_was_acknowledged(tmp_path: Path, who
                 print(f"power cut {number + 1}: {load.summary()}")
             await load.stop()
             await load.check()
-            assert load.told.counters
+            assert load.outcomes.counters
             for name in on_disk:
                 assert not [line for line in cluster[name].output() if "log records after" in line]

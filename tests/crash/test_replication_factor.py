@@ -59,19 +59,19 @@ async def test_a_keyspace_gets_more_and_fewer_replicas_while_it_is_written(tmp_p
                 await set_factor(cluster, factor)
                 took = await reached(cluster, factor)
                 await load.check()
-                assert not load.told.errors, load.told.errors[:3]
+                assert not load.outcomes.errors, load.outcomes.errors[:3]
                 await until(lambda: _has_two(cluster))
                 print(f"factor {factor}: reached after {took:.1f} s; {load.summary()}")
             await cluster.kill("n4", "n5")
             await load.check()
-            assert not load.told.errors, load.told.errors[:3]
+            assert not load.outcomes.errors, load.outcomes.errors[:3]
             await cluster.start("n4", "n5")
             await cluster.wait_ready()
             await set_factor(cluster, 1)
             await reached(cluster, 1)
             await load.stop()
             await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
         print(load.summary())
         await reached(cluster, 1)  # still, or again: balance may just move one of them
 

@@ -65,7 +65,7 @@ async def test_killed_nodes_lose_nothing_that_was_acknowledged(tmp_path: Path) -
         await load.check()
         print(f"seed {SEED}: {ROUNDS} rounds in {time.monotonic() - began:.0f} s; {load.summary()}")
         print("leader killed to next accepted write:", ", ".join(f"{one:.2f}" for one in failovers), "s")
-        assert not load.told.errors, load.told.errors[:3]
-        assert load.told.acknowledged
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
+        assert load.outcomes.acknowledged
         for name in ALL:
             assert not [line for line in cluster[name].output() if "Traceback" in line or "AssertionError" in line]

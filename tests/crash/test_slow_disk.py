@@ -49,6 +49,6 @@ async def test_leadership_leaves_a_node_whose_disk_hangs(tmp_path: Path, faults:
             await until(moved, seconds=10)
             await load.stop()
             await load.check()
-            assert not load.told.errors, load.told.errors[:3]
+            assert not load.outcomes.errors, load.outcomes.errors[:3]
         faults.set(sick, "sync_seconds", 0.0)
         await until(lambda: tells_slow(False), seconds=3 * SYNC_SECONDS + 15)

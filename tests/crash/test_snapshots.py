@@ -130,7 +130,7 @@ async def test_follower_far_behind_catches_up_while_writes_go_on(cluster: LocalC
             await _caught_up(cluster, behind)
             assert node.metrics.snapshots_installed == 1
         await load.check()
-        assert not load.told.errors
+        assert not load.outcomes.errors
         await _caught_up(cluster, behind)
         await _check_on(cluster, behind, kv)
 

@@ -45,7 +45,7 @@ async def test_an_open_cluster_is_secured_without_a_failed_request(
                     for settings in steps:
                         cluster._settings.update(settings)
                         await restart_all(cluster, load)
-                assert (load.told.errors, load.told.refused, load.told.unknown) == ([], set(), set())
+                assert (load.outcomes.errors, load.outcomes.refused, load.outcomes.unknown) == ([], set(), set())
                 await load.check()
                 written = await contents(kv)
         for node in cluster.nodes.values():

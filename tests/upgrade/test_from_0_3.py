@@ -68,7 +68,7 @@ async def test_rolling_upgrade_with_leases_watches_and_transactions(tmp_path):
             await until(lambda: risen(cluster))
             await load.stop()
             await load.check()
-        assert not load.told.errors, load.told.errors[:3]
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
         await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
 
         await cluster["n3"].stop()

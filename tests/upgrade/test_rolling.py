@@ -114,9 +114,9 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
         slowest = max(ended - begun for begun, ended in load.writes)
     print(
         f"risen after {waited:.1f} s; {len(load.writes)} writes, slowest {slowest:.2f} s; "
-        f"with a deadline of 0.6 s: {len(load.told.refused)} refused, {len(load.told.unknown)} unknown"
+        f"with a deadline of 0.6 s: {len(load.outcomes.refused)} refused, {len(load.outcomes.unknown)} unknown"
     )
-    assert not load.told.errors, load.told.errors[:3]
+    assert not load.outcomes.errors, load.outcomes.errors[:3]
     assert slowest < CLIENT_SECONDS
     rows = members["members"] if isinstance(members, dict) else members
     assert {row["version"] for row in rows} == {__version__}
@@ -146,7 +146,7 @@ async def test_release_0_2_is_upgraded_node_by_node_under_load(tmp_path: Path, k
         await load.stop()
         await load.check()
         assert load.writes
-    assert not load.told.errors, load.told.errors[:3]
+    assert not load.outcomes.errors, load.outcomes.errors[:3]
     assert max(ended - begun for begun, ended in load.writes) < CLIENT_SECONDS
 
 
