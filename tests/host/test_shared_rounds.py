@@ -24,7 +24,7 @@ MORE = 20
 
 
 @contextmanager
-def questions(world: World) -> Iterator[Counter[str]]:
+def probes(world: World) -> Iterator[Counter[str]]:
     """How many rounds were begun for all groups ("shared") and for one ("alone"), as they arrive."""
     heard: Counter[str] = Counter()
     with pytest.MonkeyPatch.context() as patch:
@@ -61,7 +61,7 @@ async def test_reads_of_many_groups_take_one_probe() -> None:
         node = max(world.nodes.values(), key=lambda node: len(led_by(node)))
         groups = led_by(node)
         assert len(groups) > 2
-        with questions(world) as heard:
+        with probes(world) as heard:
             await read_all(node, groups)
             assert heard["alone"] >= len(groups), "each learns once who supports it"
             heard.clear()
@@ -116,7 +116,7 @@ async def test_a_supporter_that_was_started_anew_is_asked_anew() -> None:
             await node.crash()
             await node.boot()
             await world.until(lambda: world.leaders() == [leader], seconds=5)
-            with questions(world) as heard:
+            with probes(world) as heard:
                 assert isinstance(await leader.get(b"k"), Results)
                 assert isinstance(await leader.get(b"k"), Results)
             assert heard["shared"] <= 2

@@ -17,7 +17,7 @@ from kvstore.host.hibernation import Hibernation
 from kvstore.host.outbox import Outbox, add_to
 from kvstore.host.reads.gets import GetQueue
 from kvstore.host.reads.rounds import ReadRounds, wants_round
-from kvstore.host.reads.shared_rounds import Question, SharedRounds
+from kvstore.host.reads.shared_rounds import Probe, SharedRounds
 from kvstore.replica import read_path
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -59,8 +59,8 @@ class ReadIndexBatcher:
             if not replica.failed and not replica.installing and not replica.starting:
                 replica.raw.start_round(rounds.whom_to_ask(replica))
                 self.take_now(replica)
-        for node, question in self.shared.questions(now_ms):
-            self._send(node, question)
+        for node, message in self.shared.probes(now_ms):
+            self._send(node, message)
 
     def repeat(self) -> None:
         """Resend overdue rounds to all voters."""
@@ -80,13 +80,13 @@ class ReadIndexBatcher:
             return
         if self.shared.has_reached(message.index):
             self.gets.on_reply(node, message.index, message.support)
-        for question in self.shared.answered(node, message.index):
+        for probe in self.shared.answered(node, message.index):
             now_ms = self._clock.boot_ms()
-            self._rounds.answer_time.add(now_ms - question.asked_ms)
-            self._on_answer(question, message.support, now_ms)
+            self._rounds.answer_time.add(now_ms - probe.asked_ms)
+            self._on_answer(probe, message.support, now_ms)
 
-    def _on_answer(self, question: Question, epoch: int, now_ms: int) -> None:
-        for read, peer in question.parts:
+    def _on_answer(self, probe: Probe, epoch: int, now_ms: int) -> None:
+        for read, peer in probe.parts:
             replica = read.replica
             if self._replicas.get(replica.group) is not replica:
                 continue

@@ -1,6 +1,6 @@
 """ReadIndex rounds shared by all groups: one probe and one reply per node, however many shards are read.
 
-A probe (`Question`) asks for the peer's support epoch (raft/support.py). If that matches the epoch last reported for a
+A `Probe` asks for the peer's support epoch (raft/support.py). If that matches the epoch last reported for a
 group, the peer's replica is still in the leader's term, so the reply counts as a heartbeat acknowledgement (Raft
 thesis, section 6.4). Otherwise the group runs its own round (rounds.py), which refreshes the epoch.
 
@@ -41,7 +41,7 @@ PeerRead = tuple[SharedRead, int]
 
 
 @dataclass(slots=True)
-class Question:
+class Probe:
     number: int
     asked_ms: int
     parts: list[PeerRead]
@@ -56,7 +56,7 @@ class SharedRounds:
         self._rng = rng
         self._number = rng.getrandbits(48)
         self._joined: dict[str, list[PeerRead]] = {}  # by node: reads for the next probe
-        self._asked: dict[str, deque[Question]] = {}  # by node: unanswered probes
+        self._asked: dict[str, deque[Probe]] = {}  # by node: unanswered probes
         self._supports: dict[str, Support] = {}  # by node: local support for that node's leaders
 
     # -- outgoing probes --------------------------------------------------------------------------------------------
@@ -71,15 +71,15 @@ class SharedRounds:
             self._joined.setdefault(replica.node_of[peer], []).append((read, peer))
         return True
 
-    def questions(self, now_ms: int) -> Iterator[tuple[str, GroupMessage]]:
+    def probes(self, now_ms: int) -> Iterator[tuple[str, GroupMessage]]:
         """Yield (node, probe) for all reads that have joined."""
         if not self._joined:
             return
         joined, self._joined = self._joined, {}
-        number, probe = self.next_probe()
+        number, message = self.next_probe()
         for node, parts in joined.items():
-            self._asked.setdefault(node, deque()).append(Question(number, now_ms, parts))
-            yield node, probe
+            self._asked.setdefault(node, deque()).append(Probe(number, now_ms, parts))
+            yield node, message
 
     def next_probe(self) -> tuple[int, GroupMessage]:
         self._number += 1
@@ -89,7 +89,7 @@ class SharedRounds:
         """False for a number that only a previous process can have used."""
         return number <= self._number
 
-    def answered(self, node: str, number: int) -> Iterator[Question]:
+    def answered(self, node: str, number: int) -> Iterator[Probe]:
         """Remove and yield the probes that this reply covers."""
         asked = self._asked.get(node)
         while asked and asked[0].number <= number <= self._number:
@@ -107,8 +107,6 @@ class SharedRounds:
             support = self._supports[node] = Support(self._rng)
         return support
 
-    def answer(self, node: str, question: Message) -> GroupMessage:
+    def answer(self, node: str, probe: Message) -> GroupMessage:
         epoch = self.support_for(node).epoch
-        return GroupMessage(
-            ALL_GROUPS, Message(MessageType.HEARTBEAT_REPLY, to_id=0, index=question.index, support=epoch)
-        )
+        return GroupMessage(ALL_GROUPS, Message(MessageType.HEARTBEAT_REPLY, to_id=0, index=probe.index, support=epoch))
