@@ -1,4 +1,4 @@
-"""Saves the seed that last exposed each bug, so that tests need not search, and generates the docs table.
+"""Saves the seed that last exposed each bug, so that tests need not search.
 
 Any change in the use of randomness can invalidate a saved seed, so callers must fall back to a search.
 """
@@ -15,8 +15,6 @@ from jepsen.bugs.search import Verdict
 from jepsen.sim.plan import Excerpt
 
 FILE = Path(__file__).parent / "hints.json"
-DOCS = Path(__file__).parent.parent.parent / "docs" / "fault-testing.md"
-BEGIN, END = "<!-- bugs: written by `make bugs` -->\n", "<!-- end of bugs -->\n"
 HEAD = f"{'bug':26} {'layer':6} {'workload | nemeses':72} {'seed':>6} {'operations':>10} {'seconds':>8}  by"
 
 
@@ -45,26 +43,3 @@ def save(verdict: Verdict, excerpt: Excerpt | None) -> None:
 def row(bug: Bug, seed: str, operations: int, seconds: float, *, by: str = "") -> str:
     world = bug.world
     return f"{bug.name:26} {world.layer:6} {world.shown:72} {seed:>6} {operations:10} {seconds:8.1f}  {by}"
-
-
-def table() -> str:
-    """Render the Markdown table of all bugs."""
-    known = load()
-    lines = [
-        "| Bug | Layer | Detected by |",
-        "|---|---|---|",
-    ]
-    for bug in BUGS.values():
-        hint = known.get(bug.name)
-        lines.append(f"| `{bug.name}` | {bug.world.layer} | {'not found' if hint is None else hint.by} |")
-    return "\n".join(lines) + "\n"
-
-
-def write_docs() -> None:
-    """Update the table in docs/fault-testing.md, if this is a source checkout."""
-    if not DOCS.exists():
-        return
-    before, begin, rest = DOCS.read_text().partition(BEGIN)
-    _, end, after = rest.partition(END)
-    assert begin and end, f"{DOCS} has no markers for the table"
-    DOCS.write_text(before + BEGIN + table() + END + after)

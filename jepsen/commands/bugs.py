@@ -24,7 +24,7 @@ from jepsen.sim.plan import Excerpt
 )
 @click.option("--seeds-max", type=click.IntRange(1), help="Seeds to try per bug.  [default: the bug's own limit]")
 @click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
-@click.option("--save", is_flag=True, help="Save the failing seeds for the tests and update the docs table.")
+@click.option("--save", is_flag=True, help="Save the failing seeds for the tests.")
 @click.option("--stale", is_flag=True, help="Replay the saved seeds first, and search only where they no longer work.")
 @click.option(
     "--shrink-runs", type=click.IntRange(0), default=40, show_default=True,
@@ -95,7 +95,7 @@ def _confirmed(names: tuple[str, ...], processes: Executor) -> set[str]:
 
 
 def _save(verdicts: list[Verdict], processes: Executor, shrink_runs: int) -> None:
-    """Shrink the saved seeds and update the docs table."""
+    """Shrink the saved seeds."""
     small: dict[str, Future[Excerpt | None]] = {}
     for verdict in verdicts if shrink_runs else ():
         assert verdict.found is not None
@@ -104,7 +104,6 @@ def _save(verdicts: list[Verdict], processes: Executor, shrink_runs: int) -> Non
         _progress(f"shrinking {verdict.name}")
         hints.save(verdict, small[verdict.name].result() if shrink_runs else None)
     _progress("")
-    hints.write_docs()
 
 
 def _row(verdict: Verdict) -> str:

@@ -33,6 +33,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """A node that is down for longer is considered lost, and its replicas are replaced. Waiting out a shorter outage
     is cheaper than copying the data."""
     replication_factor: Annotated[int, Meta(ge=1, le=7)] = 3
+    """Voters per shard."""
     rebalance: bool = True
     """If false, automatic balancing and merging stop. Repair, drain, spread, split and scatter continue."""
     split_bytes: Annotated[int, Meta(ge=1 * MIB, le=4096 * MIB)] = 64 * MIB
@@ -47,6 +48,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Minimum time between a split or merge and an automatic merge. A pre-split shard may still be awaiting its
     data."""
     operators_max: Annotated[int, Meta(ge=1, le=1_000)] = 64
+    """Concurrent operators in the cluster."""
     receiving_max: Annotated[int, Meta(ge=1, le=100)] = 2
     """Concurrent incoming replicas per node. One snapshot saturates a connection, so more only delay each other."""
     sending_max: Annotated[int, Meta(ge=1, le=100)] = 2
@@ -60,6 +62,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     balance_tolerance: Annotated[float, Meta(ge=0.01, le=1)] = 0.05
     """Allowed relative deviation of a node's replica and leader counts from their targets."""
     load_tolerance: Annotated[float, Meta(ge=0.05, le=10)] = 0.2
+    """Allowed relative excess of a node's load over the mean."""
     load_ignored: Annotated[int, Meta(ge=0, le=1_000_000_000)] = 500
     """Load differences below this are treated as noise."""
     rest_seconds: Annotated[float, Meta(ge=0, le=3_600)] = 30.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -223,14 +222,11 @@ def test_who_listens_everywhere_advertises_what_the_founders_list_says(tmp_path:
     assert settings(tmp_path, flags=flags).config.advertise == "10.0.0.1:7001"
 
 
-def test_every_field_of_a_node_can_be_set_and_is_documented() -> None:
+def test_every_field_of_a_node_can_be_set() -> None:
     assert {setting.field for setting in SETTINGS} == {field.name for field in fields(NodeConfig)} | {
         "log_format",
         "log_level",
     }
-    operations = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
-    documented = set(re.findall(r"^\| `--([a-z-]+)", operations, re.MULTILINE))
-    assert documented - {"config"} == {setting.name for setting in SETTINGS}
 
 
 @pytest.mark.parametrize("table", ["labels", "initial-cluster", "initial_cluster", "members", "tls", "join"])

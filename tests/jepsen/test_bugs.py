@@ -2,7 +2,7 @@
 
 The search begins with as much of a seed as was enough to show the bug last (jepsen/bugs/hints.json); a change of the
 code may have moved it, so the whole seed and others are looked at, too. `make bugs` searches from 1 on, and renews
-hints and table.
+the hints.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ def test_there_are_enough_that_the_whole_store_shows() -> None:
     assert sum(bug.world.layer == "store" for bug in BUGS.values()) >= FOUND_BY_THE_STORE_MIN
 
 
-def test_the_table_of_the_docs_is_that_of_the_hints() -> None:
-    assert hints.BEGIN + hints.table() + hints.END in hints.DOCS.read_text()
+def test_every_bug_has_a_saved_seed() -> None:
+    assert set(hints.load()) == set(BUGS)
 
 
 def test_patches_leave_nothing_behind() -> None:

@@ -10,14 +10,12 @@ import re
 import pytest
 
 from docs.manual.assemble import ROOT
-from docs.manual.configuration import default_of
 from kvstore.api.rest.arguments import STALENESS_MS_DEFAULT
 from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
 from kvstore.backup.directory import RESUME_MS_MAX
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.cli.backups.backup import NICENESS, RATE_MIB
-from kvstore.cli.server.settings import SETTINGS
 from kvstore.host.backup import OPEN_MAX
 from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST
 
@@ -29,31 +27,29 @@ QUANTITY = re.compile(rf"(?<![\w.])(\d+(?:,\d{{3}})*(?:\.\d+)?)(?:[ -]?({'|'.joi
 
 # Page, topic pattern, value. Sizes are in bytes and durations in milliseconds.
 FIGURES = [
-    ("README.md", r"\bkey\b", limits.KEY_BYTES_MAX),
-    ("README.md", "max-value-bytes", limits.VALUE_BYTES_MAX),
-    ("README.md", "request", limits.REQUEST_BYTES_MAX),
-    ("README.md", "batch", limits.BATCH_OPERATIONS_MAX),
-    ("README.md", "scan", limits.SCAN_KEYS_MAX),
-    ("README.md", "scan", limits.SCAN_BYTES_MAX),
-    ("README.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
-    ("README.md", "retry", limits.SESSION_WINDOW_MS),
+    ("docs/limits.md", r"\bkey\b", limits.KEY_BYTES_MAX),
+    ("docs/limits.md", "max-value-bytes", limits.VALUE_BYTES_MAX),
+    ("docs/limits.md", "request", limits.REQUEST_BYTES_MAX),
+    ("docs/limits.md", "batch", limits.BATCH_OPERATIONS_MAX),
+    ("docs/limits.md", "scan", limits.SCAN_KEYS_MAX),
+    ("docs/limits.md", "scan", limits.SCAN_BYTES_MAX),
+    ("docs/limits.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
+    ("docs/limits.md", "retry", limits.SESSION_WINDOW_MS),
     ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
     ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
     ("docs/upgrades.md", "clean stop", FORMAT_VERSION_AT_REST),
-    ("docs/operations.md", "--rate", RATE_MIB * MIB),
-    ("docs/operations.md", "disk.*free", 100 * limits.DISK_FREE_FRACTION_MIN),
-    ("docs/operations.md", "disk.*free", limits.DISK_FREE_BYTES_MIN),
+    ("docs/alerts.md", "disk.*free", 100 * limits.DISK_FREE_FRACTION_MIN),
+    ("docs/alerts.md", "disk.*free", limits.DISK_FREE_BYTES_MIN),
     ("docs/backup.md", "default|--rate", RATE_MIB * MIB),
-    ("docs/backup.md", "node", BYTES_PER_SECOND_MAX),
+    ("docs/limits.md", "backup", BYTES_PER_SECOND_MAX),
     ("docs/backup.md", "nice", NICENESS),
     ("docs/backup.md", "resum|again|rerun", RESUME_MS_MAX),
     ("docs/http.md", "max_staleness_ms", STALENESS_MS_DEFAULT),
     ("docs/http.md", "timeout_ms", limits.DEADLINE_MS_DEFAULT),
     ("docs/http.md", "timeout_ms", limits.DEADLINE_MS_MAX),
     ("docs/http.md", "wait_ms", limits.ROUTES_WAIT_MS_MAX),
-    ("docs/http.md", "connections", limits.CONNECTIONS_MAX),
-    ("docs/http.md", "backup", OPEN_MAX),
-    ("docs/http.md", "backup", BYTES_PER_SECOND_MAX),
+    ("docs/limits.md", "connections", limits.CONNECTIONS_MAX),
+    ("docs/limits.md", "backup", OPEN_MAX),
 ]
 
 
@@ -83,12 +79,3 @@ def test_documented_figure(page: str, topic: str, value: float) -> None:
 )
 def test_figures_are_scaled_and_tied_to_their_topic(text: str, expected: set[float]) -> None:
     assert figures_about("limit", text) == expected
-
-
-def test_defaults_of_settings() -> None:
-    """The settings table in docs/operations.md has every numeric default."""
-    page = (ROOT / "docs" / "operations.md").read_text()
-    rows = re.findall(r"^\| `--([a-z-]+)[^`]*` \| .* \| ([\d,]+)(?: (\w+))? \|$", page, re.MULTILINE)
-    documented = {name: int(number.replace(",", "")) * UNITS.get(unit, 1) for name, number, unit in rows}
-    known = {setting.name: default_of(setting).strip("`") for setting in SETTINGS}
-    assert documented == {name: int(value) for name, value in known.items() if value.isdecimal()}
