@@ -15,7 +15,7 @@ from kvstore.host.gauges import add_host_gauges
 from kvstore.host.reads.gets import WAITING_KEYS_MAX
 from kvstore.operations import Batch, Cas, Delete, Found, Incr, Put
 from kvstore.wire.stream import HANDED_BACK, Gets, Hello, Writes, Written, decode_replies, encode
-from tests.host.test_shared_rounds import questions
+from tests.host.test_shared_rounds import probes
 from tests.replica.splits import CHILD, split_at
 from tests.replica.world import SHARD, World
 
@@ -100,7 +100,7 @@ async def test_connections_and_shards_share_rounds():
     async with World() as world:
         leader = (await two_shards(world)).node
         before = leader.replica.operations_read
-        with questions(world) as heard:
+        with probes(world) as heard:
             results = await asyncio.gather(*[Connection(leader).get(b"a", b"z") for _ in range(64)])
         assert results == [[None, None]] * 64
         assert heard == {"shared": 2}  # the first frame, and all that arrived during its round
