@@ -181,8 +181,8 @@ their own, since the alert rules treat every target of the job `kvstore` as a no
 `deploy/` has Grafana dashboards and [alert rules](alerts.md).
 `pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
 
-| name | type | labels | meaning |
-|---|---|---|---|"""
+| Name and labels | Type | Meaning |
+|---|---|---|"""
 
 
 def page() -> str:
@@ -192,13 +192,13 @@ def page() -> str:
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = family_labels(family)
         meaning = " ".join(family.documentation.split()).replace("|", "\\|")
-        lines.append(f"| `{name}` | {family.type} | {labels} | {meaning} |")
+        lines.append(f"| `{name}{labels}` | {family.type} | {meaning} |")
     return "\n".join(lines) + "\n"
 
 
 def family_labels(family: Metric) -> str:
     own = getattr(family, "_labelnames", [name for one in family.samples[:1] for name in one.labels if name != "le"])
-    return ", ".join(f"`{name}`" for name in own)
+    return "{" + ",".join(own) + "}" if own else ""
 
 
 def test_every_metric_is_documented(request: pytest.FixtureRequest) -> None:
