@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 
-from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.errors import Code, DamagedRecord, DiskFull
 from kvstore.base.limits import (
     COST_BYTES,
     DEADLINE_MS_MAX,
@@ -307,14 +307,11 @@ class Replica:
         return request
 
     def _check_capacity(self, frame_id: int, operations: Sequence[Mutation], work: int, lane: int) -> Refused | None:
-        """Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets deletes pass."""
         environment = self.environment
         if work > FRAME_COST_MAX and len(operations) > 1:
             return refusal(frame_id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
-        if environment.disk_full and (adding := sum(map(traits.adds_data, operations))):
-            if adding < len(operations):
-                return refusal(frame_id, Code.TOO_LARGE, "the disk is full; send deletes in a frame of their own")
-            return refusal(frame_id, Code.DISK_FULL)
+        if environment.disk_full and (error := traits.over_limit(operations, traits.adds_data, DiskFull())):
+            return refusal(frame_id, error.code, error.message)
         if lane < RENEWAL and environment.memtable_is_full(lane):
             return refusal(frame_id, Code.OVERLOADED, "too many writes are waiting to be flushed")
         if not self.proposals.backlog.admits(lane):
