@@ -37,49 +37,52 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Guides:
+  - Start:
       - index.md
-      - installing.md
       - tutorial.md
+      - installing.md
+  - Concepts:
       - concepts.md
+      - keyspaces.md
+      - glossary.md
+  - Building applications:
       - client.md
-      - watch.md
+      - http.md
+      - etcd.md
       - transactions.md
+      - watch.md
       - leases.md
       - recipes.md
       - queues.md
       - workflows.md
       - testing-applications.md
-      - etcd.md
+  - Operating:
       - operations.md
-      - alerts.md
-      - limits.md
       - security.md
       - dashboard.md
-      - failures.md
+      - placement.md
       - upgrades.md
-      - import-export.md
       - backup.md
-      - keyspaces.md
+      - import-export.md
+      - alerts.md
+      - failures.md
       - consistency-check.md
       - recovery.md
   - Reference:
+      - limits.md
       - configuration.md
       - commands.md
       - client-reference.md
-      - http.md
       - http-reference.md
-      - protocol.md
       - metrics.md
+      - protocol.md
       - benchmarks.md
-      - glossary.md
       - changes.md
-  - Internals:
-      - architecture.md
-      - state.md
-      - storage.md
-      - placement.md
-      - peers.md
-      - gossip.md
-      - fault-testing.md
-      - contributing.md
+      - Internals:
+          - architecture.md
+          - state.md
+          - storage.md
+          - peers.md
+          - gossip.md
+          - fault-testing.md
+          - contributing.md

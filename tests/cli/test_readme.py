@@ -1,5 +1,7 @@
-"""Goal: the README's tour works as it stands. Method: its code blocks are taken out and run in order, against a cluster
-of `kvstore dev`; the `text` block behind a code block is its expected output, in which … stands for anything.
+"""The README's quick start and the tutorial work as written.
+
+Their code blocks run in order against `kvstore dev`. A `text` block is the expected output of the block before it, in
+which … stands for anything.
 
 On ports 7001 to 7003 where they are free; otherwise (a developer's `make run`, say) the same text with other ports.
 """
@@ -33,9 +35,11 @@ class Step:
 
 
 def tour() -> list[Step]:
-    section = re.search(r"^## Quick tour\n(.*?)^## ", README, re.MULTILINE | re.DOTALL)
+    section = re.search(r"^## Quick start\n(.*?)^## ", README, re.MULTILINE | re.DOTALL)
     assert section is not None
-    return steps_of(section[1])
+    first = steps_of(section[1])
+    assert any(step.output is not None for step in first)
+    return first + steps_of((ROOT / "docs" / "tutorial.md").read_text())
 
 
 def steps_of(text: str) -> list[Step]:
@@ -95,7 +99,7 @@ def run(step: Step, port: int, environment: dict[str, str], python: str = sys.ex
 def test_the_tour_works_as_it_stands(tmp_path: Path) -> None:
     steps = tour()
     assert {step.language for step in steps} == {"sh", "python"}
-    assert sum(step.output is not None for step in steps) >= 6
+    assert sum(step.output is not None for step in steps) >= 10
     environment = surroundings(tmp_path)
     temporary = tmp_path / "data"
     temporary.mkdir()

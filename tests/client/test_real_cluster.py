@@ -13,12 +13,12 @@ import pytest
 from kvstore.client import Conflict, KVError
 from kvstore.testing import LocalCluster
 
-GUIDE = Path(__file__).parents[2] / "docs" / "client.md"
+GUIDES = [Path(__file__).parents[2] / "docs" / page for page in ("client.md", "watch.md", "leases.md")]
 
 
 @pytest.mark.slow
 async def test_the_programs_of_the_guide_run() -> None:
-    programs = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    programs = re.findall(r"```python\n(.*?)```", "".join(page.read_text() for page in GUIDES), re.DOTALL)
     assert len(programs) == 5
     async with LocalCluster(nodes=1) as cluster:
         for text in programs:

@@ -209,7 +209,7 @@ def test_bad_options(options) -> None:
 
 
 GUIDE = (ROOT / "docs/testing-applications.md").read_text()
-EXAMPLES = re.findall(r"^```python\n(.*?)^```$", GUIDE, re.M | re.S)
+EXAMPLES = re.findall(r"^```python\n(.*?)^```$", GUIDE, re.M | re.S)[1:]  # tests/manual runs the first in pytest
 
 
 @pytest.mark.slow

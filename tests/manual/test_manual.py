@@ -96,9 +96,19 @@ def test_every_page_is_in_the_menu_and_every_entry_is_a_page(tmp_path: Path) -> 
     assert set(GENERATED) | set(TOP_LEVEL.values()) <= set(menu)
 
 
-def test_the_readme_lists_every_page() -> None:
-    listed = re.findall(r"\| \[[^\]]+\]\(docs/([\w-]+\.md)\) \|", (ROOT / "README.md").read_text())
-    assert set(listed) == {page.name for page in DOCS.glob("*.md")} - {"index.md"}
+def test_the_front_page_lists_every_page_in_its_section_of_the_menu() -> None:
+    written = {page.name for page in DOCS.glob("*.md")} - {"index.md"}
+
+    def sections(heading: str, text: str) -> list[tuple[str, set[str]]]:
+        _, *parts = re.split(heading, text, flags=re.MULTILINE)
+        pages = [set(re.findall(r"[\w-]+\.md", part)) & written for part in parts[1::2]]
+        return list(zip(parts[::2], pages, strict=True))
+
+    front = sections(r"^## (.+)$", (DOCS / "index.md").read_text())
+    assert front == sections(r"^  - ([\w ]+):$", (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2])
+    assert set().union(*(pages for _, pages in front)) == written
+    readme = (ROOT / "README.md").read_text()
+    assert re.findall(r"^\| ([\w ]+) \| \[", readme, re.MULTILINE) == [name for name, _ in front]
 
 
 @pytest.mark.slow

@@ -26,15 +26,14 @@ needs_tools = pytest.mark.skipif(
 
 @needs_tools
 def test_the_samples_of_the_manual_work_as_they_stand(tmp_path: Path) -> None:
-    tutorial, questions = samples("tutorial.md"), samples("concepts.md")
-    assert {step.language for step in tutorial} == {"sh", "python"}
-    assert sum(step.output is not None for step in tutorial) >= 6
-    assert questions
+    """tests/cli/test_readme.py runs the tutorial."""
+    pages = [samples(f"{page}.md") for page in ("concepts", "client", "watch", "leases", "http")]
+    assert all(pages)
     temporary = tmp_path / "data"
     temporary.mkdir()
     with dev(temporary=temporary) as cluster:
         cluster.wait_for("The cluster is up")
-        take([*tutorial, *questions, *samples("client.md"), *samples("http.md")], cluster, surroundings(tmp_path))
+        take([step for page in pages for step in page], cluster, surroundings(tmp_path))
 
 
 @needs_tools
@@ -48,7 +47,7 @@ def test_failures_are_as_the_manual_says(tmp_path: Path) -> None:
 
 def test_the_sample_of_a_test_passes(tmp_path: Path) -> None:
     """Run it in a separate pytest process, which discovers the plugin if the package is installed."""
-    (step,) = [step for step in samples("installing.md") if step.language == "python"]
+    (step,) = [step for step in samples("testing-applications.md") if step.code.startswith("async def test_")]
     (tmp_path / "test_sample.py").write_text(step.code)
     command = [sys.executable, "-m", "pytest", "-q", "-o", "asyncio_mode=auto", "-p", "kvstore.pytest_plugin"]
     if any(one.name == "kvstore" for one in entry_points(group="pytest11")):
