@@ -172,7 +172,3 @@ def steps_of(txn: NestedTxn) -> list[Step]:
 
 def has_writes(txn: NestedTxn) -> bool:
     return not {Update, Remove}.isdisjoint(map(type, steps_of(txn)))
-
-
-def has_updates(txn: NestedTxn) -> bool:
-    return Update in map(type, steps_of(txn))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.errors import TooLarge, Unavailable
-from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnOperation
+from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
 from kvstore.runs.errors import RunConflict, UnreadableRecord
 from kvstore.runs.keys import RunKeys, end_of, escape_name
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
@@ -24,12 +24,18 @@ UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own re
 
 async def start(store: Store, run: Run, arguments: bytes) -> bool:
     """Return whether the run is new. An existing run of the same workflow keeps its input."""
+    return (await start_and_read(store, run, arguments)).failed is None
+
+
+async def start_and_read(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
+    """As `start`. If the run is new, the last results are those of `reads`."""
     _check_size("input", arguments, PAYLOAD_BYTES_MAX)
-    done = await store.txn(*create(run, arguments), [Get(0, RunKeys(run.id).record)])
+    plan = create(run, arguments)
+    done = await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, RunKeys(run.id).record)])
     if done.failed is not None:
         assert isinstance(done.results[0], Found)
         check_existing(run, done.results[0].value)
-    return done.failed is None
+    return done
 
 
 def check_existing(run: Run, record: bytes) -> None:

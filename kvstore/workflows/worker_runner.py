@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge, TxnDone
+from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
 from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys, end_of
@@ -83,7 +83,9 @@ class Runner:
             raise UnreadableRecord("its due key holds the record of another run")
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
         with self._claiming(run) as claim:
-            done = await self._send(run, plan, Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX))
+            read = Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
+            done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
+            self._after_claim(run)
             if done.failed is not None:
                 self._metrics.conflicts.inc()
                 if done.results[0] is None:
@@ -99,11 +101,8 @@ class Runner:
         keys = RunKeys(run.id)
         with self._claiming(run) as claim:
             try:
-                done = await self._send(run, transitions.create(run, arguments), Get(0, keys.owner))
-                found = done.results[-1]
-                assert isinstance(found, Found)
-                if done.failed is not None:
-                    control.check_existing(run, found.value)
+                done = await control.start_and_read(self._kv, run, arguments, Get(0, keys.owner))
+                self._after_claim(run)
             except Exception as error:
                 self._recover(run, error)
                 if not created.done():
@@ -113,6 +112,8 @@ class Runner:
                 created.set_result(None)
             if done.failed is None and not self._draining:
                 self._metrics.eager_starts.inc()
+                found = done.results[-1]
+                assert isinstance(found, Found)
                 revision = found.mod_revision
                 owner = Item(keys.owner, found.value, revision, found.create_revision, found.version)
                 await self._execute(claim, [Item(keys.input, arguments, revision, revision, 1), owner])
@@ -143,13 +144,9 @@ class Runner:
                 del self._claims[run.id]
             claim.end()
 
-    async def _send(self, run: Run, plan: transitions.Plan, read: Get | Scan) -> TxnDone:
-        """The last result is that of `read`, or the run's record if the claim failed."""
-        keys = RunKeys(run.id)
-        done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
+    def _after_claim(self, run: Run) -> None:
         if self._draining or _bucket(run.id) in self._uncertain:
-            self.recovery.request(keys.partition)
-        return done
+            self.recovery.request(RunKeys(run.id).partition)
 
     def _recover(self, run: Run, error: Exception) -> None:
         if isinstance(error, KVError) and error.outcome == "unknown":
