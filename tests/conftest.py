@@ -123,5 +123,5 @@ def keep_priority() -> Generator[None]:
 @pytest.fixture
 def no_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stopping node never gives up on a request, so a drain that waits for the wrong thing hangs the test."""
-    for name in ("server.DRAIN_SECONDS", "stream.socket.DRAIN_SECONDS", "stream.socket.CLOSE_SECONDS"):
+    for name in ("http.server.DRAIN_SECONDS", "stream.socket.CLOSE_SECONDS"):
         monkeypatch.setattr(f"kvstore.api.{name}", 3_600.0)

@@ -148,6 +148,7 @@ def test_scheduling_is_pure() -> None:
         ("benchmarks", "tests"),
         ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
         ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
+        ("kvstore/api/http", r"kvstore\.api(?!\.http\b)"),  # it lies below the front ends
         ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
     ],
 )

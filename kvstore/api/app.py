@@ -22,13 +22,14 @@ from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.identity import AUTHENTICATOR
 from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.http.refusal_pace import RefusalPace
+from kvstore.api.http.server import FRONT_END, FrontEnd
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.rest.admin import AdminEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
 from kvstore.api.rest.batch import BatchEndpoint
 from kvstore.api.rest.consistency import ConsistencyEndpoint
 from kvstore.api.rest.defrag import DefragEndpoint
-from kvstore.api.rest.fast_path import DATA_PATH, DataPath
+from kvstore.api.rest.fast_path import DataPath
 from kvstore.api.rest.history import HistoryEndpoint
 from kvstore.api.rest.incr import IncrEndpoint
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
@@ -44,7 +45,7 @@ from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.whoami import whoami
 from kvstore.api.rest.workflows import WorkflowEndpoint
-from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
+from kvstore.api.stream.socket import STREAMS, StreamEndpoint
 from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
@@ -106,10 +107,11 @@ def build_app(
     app.on_response_prepare.append(guard.add_headers)
     if authenticator is not None:
         app[AUTHENTICATOR] = authenticator
-    app[STREAMS], app[REFUSALS], app[IN_FLIGHT] = streams, refusals, in_flight
-    app[DATA_PATH] = DataPath(
+    app[STREAMS], app[IN_FLIGHT] = streams, in_flight
+    fast_path = DataPath(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
+    app[FRONT_END] = FrontEnd(fast_path=fast_path, refusals=refusals, drain_streams=streams.drain)
     events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     backup = BackupEndpoint(
         service,

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.api.rest import watch
 from kvstore.api.rest.arguments import ttl_in
-from kvstore.api.rest.sse import WatchEncoder
+from kvstore.api.rest.watch import WatchEncoder
 from kvstore.base.errors import Compacted, Invalid
 from kvstore.base.limits import TTL_MS_MAX
 from kvstore.testing.polling import until

@@ -25,8 +25,8 @@ from kvstore import __version__
 from kvstore.api.dashboard.keyspace_load import heaviest
 from kvstore.api.dashboard.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.api.http.sockets import reset
+from kvstore.api.http.sse import RETRY, event_stream, message
 from kvstore.api.rest.arguments import query_of
-from kvstore.api.rest.sse import RETRY, event_stream, message
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.service.protocol import Admin, DataService

@@ -1,6 +1,6 @@
 """One incoming connection: an asyncio protocol in front of aiohttp's, which adds the fast path and the timeouts.
 
-    transport -> Connection -> DataPath           a plain single-key request, when nothing else is in flight
+    transport -> Connection -> FastPath           a plain single-key request, when nothing else is in flight
                             -> BoundedHandler     everything else, byte for byte
 
 All reads and writes go through the transport, so it may be a TLS transport.
@@ -15,17 +15,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 from aiohttp import web
 
 from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
 from kvstore.api.http.refusal_pace import RefusalPace
-from kvstore.api.http.request_scanner import RequestScanner
+from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
 from kvstore.api.http.sockets import reset, waiting_bytes
-from kvstore.api.rest.fast_path import WANTED_HEADERS, DataPath
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import KIB
@@ -43,11 +43,25 @@ _RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 
 
+Send = Callable[[bytes, bool], None]
+"""(a whole response, whether it is OVERLOADED)"""
+
+
+class FastPath(Protocol):
+    """Answers simple requests without aiohttp."""
+
+    wanted_headers: Mapping[bytes, str]
+    """The only headers that `begin` sees: lower-case name -> the spelling that it gets."""
+
+    def begin(self, message: ScannedRequest, send: Send, transport: asyncio.BaseTransport) -> bool:
+        """If this returns True, `send` gets one response, possibly synchronously. Otherwise it had no effect."""
+
+
 @dataclass(slots=True, kw_only=True)
 class ServerState:
     """What the connections of one server share."""
 
-    data_path: DataPath | None
+    fast_path: FastPath | None
     slots: ConnectionSlots
     refusals: RefusalPace
     metrics: Metrics
@@ -115,7 +129,7 @@ class Connection(asyncio.Protocol):
             max_line_size=REQUEST_LINE_BYTES_MAX,
             auto_decompress=False,
         )
-        self._scanner = RequestScanner(WANTED_HEADERS)
+        self._scanner = RequestScanner({} if state.fast_path is None else state.fast_path.wanted_headers)
         self._answered = 0
         self._answered_at = 0.0
         self._in_fast_path = False
@@ -171,17 +185,17 @@ class Connection(asyncio.Protocol):
             self.transport.pause_reading()
             return
         request = self._scanner.feed(data)
-        data_path = self.state.data_path
+        fast_path = self.state.fast_path
         if (
             request is not None
-            and data_path is not None
+            and fast_path is not None
             and self._scanner.begun == self._answered + 1
             and self.has_client_slot
             and self._stall_timer is None
             and not (self._draining or self._last_response_sent or self.plaintext_refused)
         ):
             self._in_fast_path = True  # before `begin`, which may answer at once
-            if data_path.begin(request, self._send, self.transport):
+            if fast_path.begin(request, self._send, self.transport):
                 return
             self._in_fast_path = False
         self._handler.data_received(data)

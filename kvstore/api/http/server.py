@@ -9,21 +9,21 @@ Read next: connection (one connection), connection_slots (how many there may be)
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
-from kvstore.api.http.connection import BoundedHandler, Connection, ServerState
+from kvstore.api.http.connection import BoundedHandler, Connection, FastPath, ServerState
 from kvstore.api.http.connection_slots import ConnectionSlots
 from kvstore.api.http.in_flight import IN_FLIGHT
 from kvstore.api.http.open_files import budget_for, open_files_limit
 from kvstore.api.http.problems import ProblemResponse, problem
 from kvstore.api.http.refusal_pace import RefusalPace
-from kvstore.api.rest.fast_path import DATA_PATH
-from kvstore.api.rest.sse import keep_reconnecting
-from kvstore.api.stream.socket import DRAIN_SECONDS, REFUSALS, STREAMS
+from kvstore.api.http.sse import keep_reconnecting
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import CONNECTIONS_MAX, HEADER_SECONDS_MAX
@@ -37,8 +37,21 @@ if TYPE_CHECKING:
 KEEPALIVE_SECONDS = 75.0  # longer than usual proxies and clients keep an idle connection
 WRITE_STALL_SECONDS = 30.0
 LINGER_SECONDS = 5.0  # time spent discarding a rejected body, so that the sender can read the response
+DRAIN_SECONDS = 5.0  # time to finish requests at shutdown; equals the default deadline
 _PEER_HEADERS = (PEER_HEADER, SIGNATURE_HEADER)
 _PLAINTEXT_HINT = "Clients need the CA certificate (kvctl --ca-file). Nodes need --tls-mode send or require."
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrontEnd:
+    """What the server needs from an application that serves data, which stores it under FRONT_END."""
+
+    fast_path: FastPath
+    refusals: RefusalPace  # shared with the application's streams
+    drain_streams: Callable[[float], Awaitable[None]]  # closes them within that many seconds
+
+
+FRONT_END = web.AppKey("front_end", FrontEnd)
 
 
 class BoundedServer(web.Server):
@@ -132,10 +145,11 @@ class ApiRunner(web.AppRunner):
         self.slots = slots or ConnectionSlots(budget, metrics)
         self._shutdown_seconds = shutdown_timeout
         self._bounded: BoundedServer | None = None
+        front_end = app.get(FRONT_END)
         self._shared = state = ServerState(
-            data_path=app.get(DATA_PATH),
+            fast_path=None if front_end is None else front_end.fast_path,
             slots=self.slots,
-            refusals=app.get(REFUSALS) or RefusalPace(),
+            refusals=RefusalPace() if front_end is None else front_end.refusals,
             metrics=metrics,
             header_seconds=header_seconds,
             keepalive_seconds=KEEPALIVE_SECONDS,
@@ -143,7 +157,7 @@ class ApiRunner(web.AppRunner):
             linger_seconds=linger_seconds,
             tls=tls,
         )
-        if DATA_PATH in app:
+        if front_end is not None:
             metrics.add_gauge("kvstore_http_connections", lambda: {"open": len(state.connections)})
             metrics.add_gauge("kvstore_http_connections_limit", lambda: {"": budget.clients})
 
@@ -168,8 +182,8 @@ class ApiRunner(web.AppRunner):
             return
         now = asyncio.get_running_loop().time
         deadline = now() + DRAIN_SECONDS
-        if STREAMS in self.app:
-            await self.app[STREAMS].drain()
+        if FRONT_END in self.app:
+            await self.app[FRONT_END].drain_streams(DRAIN_SECONDS)
         for connection in list(self._shared.connections):
             connection.drain()
         await self.shutdown()

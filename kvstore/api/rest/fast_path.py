@@ -15,11 +15,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
-
-from aiohttp import web
+from collections.abc import Callable, Mapping
 
 from kvstore.api.http.browser_guard import GUARD_HEADERS, BrowserGuard
+from kvstore.api.http.connection import Send
 from kvstore.api.http.identity import identify
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.request_scanner import ScannedRequest
@@ -70,10 +69,6 @@ SLOW_HEADERS = frozenset(
 WANTED_HEADERS = {
     name.lower().encode(): name for name in (*OWN_HEADERS, *SLOW_HEADERS, *GUARD_HEADERS, "Accept", "Authorization")
 }
-"""The only headers that `begin` can see."""
-
-Send = Callable[[bytes, bool], None]
-"""(answer, whether it is OVERLOADED)"""
 
 
 class KeyRequest:
@@ -108,7 +103,9 @@ class KeyRequest:
 
 
 class DataPath:
-    """One node's fast path."""
+    """One node's `connection.FastPath`."""
+
+    wanted_headers: Mapping[bytes, str] = WANTED_HEADERS
 
     def __init__(
         self,
@@ -276,6 +273,3 @@ class DataPath:
             seconds=self._now() - began,
         )
         send(b"".join((done.head, self._end.now(), done.body)), done.code == Code.OVERLOADED.name)
-
-
-DATA_PATH = web.AppKey("data_path", DataPath)

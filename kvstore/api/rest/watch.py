@@ -3,33 +3,39 @@
 Invariant: the watch is active before the response headers are sent.
 Invariant: events are taken from the service only as fast as the client reads them.
 Invariant: shutdown ends every stream at once, even one whose client has stopped reading.
+Invariant: a message's `id` is the token that resumes the watch exactly after that message.
+Invariant: an event lacks an `id` only if the last one is too long for Last-Event-ID, which thus never repeats one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import bytes_field, found_json
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.open_files import budget_for, open_files_limit
+from kvstore.api.http.problems import problem_of
 from kvstore.api.http.sockets import reset
+from kvstore.api.http.sse import KEEPALIVE, RETRY, event_stream, message
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
 from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import span_of
-from kvstore.api.rest.sse import KEEPALIVE, WatchEncoder, event_stream
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
-from kvstore.base.limits import Limits
+from kvstore.base.limits import KIB, Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.position import key_after
 from kvstore.base.shares import Shares
 from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource
+from kvstore.wire.events import Event
 
 KEEPALIVE_SECONDS = 10.0  # only a write reveals that the client has left
 CONNECTIONS_SHARE = 0.8  # of the node's client connections; the rest stay free for requests
@@ -39,6 +45,8 @@ _FLAGS = ("initial", "previous", "progress", "all_ids")
 _RANGE = ("prefix", "start", "end")
 _PARAMETERS = frozenset({"key", "resume", "timeout_ms", *_RANGE, *_FLAGS})
 _STOPPING = "this node is shutting down; resume the watch on another node"
+SHORT_TOKEN_BYTES = 8 * KIB  # at least the longest header value that the server accepts
+CHUNK_BYTES = 16 * KIB  # of small events, this much takes about one slice to encode
 
 
 class WatchBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -155,3 +163,63 @@ def _watched(query: Mapping[str, bytes]) -> Span:
         raise Invalid("give a key, a prefix, or start and end, but only one of them")
     check_key(query["key"])
     return Span(start=query["key"], end=key_after(query["key"]))
+
+
+class WatchEncoder:
+    """Encodes one watch. A long token goes with a change only after as many bytes of changes, unless `all_ids`."""
+
+    def __init__(self, token: str, *, previous: bool, progress: bool, all_ids: bool) -> None:
+        self._previous = previous
+        self._progress = progress
+        self._all_ids = all_ids
+        self._token = token  # the last one sent
+        self._bytes_since = 0
+        self._last: Event | None = None
+
+    def opening(self) -> bytes:
+        return self._id(self._token) + RETRY
+
+    def chunks(self, events: Iterable[Event]) -> Iterator[bytes]:
+        """Encodes lazily, because tokens and JSON escapes can be many times the size of the events."""
+        chunk = bytearray()
+        for event in events:
+            self._last = event
+            chunk += self._report(event.token) if event.type == "progress" else self._change(event)
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+        if chunk:
+            yield bytes(chunk)
+
+    def closing(self, error: KVError) -> bytes:
+        body = problem_of(error).body
+        assert isinstance(body, bytes)
+        return self._id(self._token if self._last is None else self._last.token) + message("error", msgspec.Raw(body))
+
+    def _report(self, token: str) -> bytes:
+        if self._progress:
+            return self._id(token) + message("progress", {"type": "progress"})
+        # A message without data updates an EventSource's last event id, and dispatches nothing.
+        return KEEPALIVE if token == self._token else self._id(token) + b"\n"
+
+    def _change(self, event: Event) -> bytes:
+        body: dict[str, Any] = {
+            "type": event.type,
+            **bytes_field("key", event.key),
+            **({} if event.value is None else bytes_field("value", event.value)),
+            "mod_revision": event.mod_revision,
+            "create_revision": event.create_revision,
+            "version": event.version,
+            "initial": event.initial,
+        }
+        if self._previous:
+            body["previous"] = None if event.previous is None else found_json(event.previous)
+        data = message(event.type, body)
+        self._bytes_since += len(data)
+        if self._all_ids or len(self._token) <= max(SHORT_TOKEN_BYTES, self._bytes_since):
+            return self._id(event.token) + data
+        return data
+
+    def _id(self, token: str) -> bytes:
+        self._token, self._bytes_since = token, 0
+        return b"id: %s\n" % token.encode()

@@ -34,7 +34,6 @@ logger = logging.getLogger(__name__)
 
 HEARTBEAT_SECONDS = 15.0
 CLOSE_SECONDS = 2.0  # time allowed for the closing handshake
-DRAIN_SECONDS = 5.0  # time to finish requests at shutdown; equals the default deadline
 OVERDUE_SECONDS = 0.25  # between checks for input that has waited too long for its turn
 BUSY_MESSAGES_MAX = 8  # that a connection may deliver after an iteration's time for input is spent
 
@@ -102,12 +101,12 @@ class StreamEndpoint:
             now=self._now,
         )
 
-    async def drain(self) -> None:
-        """Complete route long polls (REST too), finish requests for up to DRAIN_SECONDS, and close all streams."""
+    async def drain(self, seconds_max: float) -> None:
+        """Complete route long polls (REST too), finish requests for up to `seconds_max`, and close all streams."""
         self._service.end_watches()
         for connection in self._open:
             connection.session.drain()
-        deadline = asyncio.get_running_loop().time() + DRAIN_SECONDS
+        deadline = asyncio.get_running_loop().time() + seconds_max
         while self._open:
             left = deadline - asyncio.get_running_loop().time()
             connections = list(self._open)
@@ -119,7 +118,6 @@ class StreamEndpoint:
 
 
 STREAMS = web.AppKey("streams", StreamEndpoint)
-REFUSALS = web.AppKey("refusals", RefusalPace)
 
 
 class _Connection:
