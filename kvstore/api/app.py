@@ -26,7 +26,6 @@ from kvstore.api.http.server import FRONT_END, FrontEnd
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.rest.admin import AdminEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
-from kvstore.api.rest.batch import BatchEndpoint
 from kvstore.api.rest.consistency import ConsistencyEndpoint
 from kvstore.api.rest.defrag import DefragEndpoint
 from kvstore.api.rest.fast_path import DataPath
@@ -177,7 +176,7 @@ def _add_data_routes(
 ) -> None:
     ranges = RangeEndpoint(service, limits=limits, cluster_id=cluster_id)
     snapshots = SnapshotEndpoint(service, limits=limits, bodies=bodies)
-    batch = BatchEndpoint(service, limits=limits, bodies=bodies)
+    txn = TxnEndpoint(service, limits=limits, bodies=bodies)
     leases = LeaseEndpoint(service, limits=limits, bodies=bodies)
     ttl = TtlEndpoint(service, limits=limits, bodies=bodies)
     watch = WatchEndpoint(service, limits=limits, bodies=bodies)
@@ -186,8 +185,8 @@ def _add_data_routes(
     for endpoint in (
         Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
         Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),
-        Endpoint("POST", "/v1/batch/{keyspace}", "batch", batch.post),
-        Endpoint("POST", "/v1/txn/{keyspace}", "txn", TxnEndpoint(service, limits=limits, bodies=bodies).post),
+        Endpoint("POST", "/v1/batch/{keyspace}", "batch", txn.batch),
+        Endpoint("POST", "/v1/txn/{keyspace}", "txn", txn.txn),
         Endpoint("POST", "/v1/leases/{keyspace}", "grantLease", leases.grant),
         Endpoint("GET", "/v1/leases/{keyspace}", "listLeases", leases.listing),
         Endpoint("GET", "/v1/leases/{keyspace}/{id}", "inspectLease", leases.inspect),

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.api.rest.batch import decode_batch
+from kvstore.api.rest.txn import decode_batch
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import finish

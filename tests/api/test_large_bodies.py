@@ -10,8 +10,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from kvstore.api.http.body import BodyReader
-from kvstore.api.rest.batch import decode_batch
-from kvstore.api.rest.txn import decode_txn
+from kvstore.api.rest.txn import decode_batch, decode_txn
 from kvstore.base.errors import ShareExceeded, TooLarge
 from kvstore.base.limits import MIB, SLICE_SECONDS, Limits
 from kvstore.base.long_work import LongWork, finish

@@ -1,4 +1,4 @@
-"""The JSON schemas of the REST API's documents, for /openapi.json. encoding.py and batch.py write and read them."""
+"""The JSON schemas of the REST API's documents, for /openapi.json."""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
-"""POST /v1/txn/{keyspace}: compare, then, else. A failed compare is a 200 response, because `else` has run."""
+"""POST /v1/txn and /v1/batch: several operations, all or nothing.
+
+A transaction's failed compare is a 200 response, because `else` has run. A batch's failed cas is a conflict.
+"""
 
 from __future__ import annotations
+
+from functools import partial
 
 from aiohttp import web
 
@@ -10,10 +15,27 @@ from kvstore.api.rest.arguments import decode_name, query_of, segment_of, sessio
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.fence import fence_in
-from kvstore.api.rest.txn_document import JSON_DOCUMENT, OBJECTS_MAX, PACKED_DOCUMENT, done_document, txn_of
+from kvstore.api.rest.kv import mismatch
+from kvstore.api.rest.txn_document import (
+    JSON_BATCH,
+    JSON_DOCUMENT,
+    OBJECTS_MAX,
+    PACKED_BATCH,
+    PACKED_DOCUMENT,
+    batch_of,
+    done_document,
+    result_document,
+    txn_of,
+)
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import Steps
-from kvstore.operations import Txn
+from kvstore.operations import (
+    Batch,
+    BatchDone,
+    BatchOperation,
+    Mismatch,
+    Txn,
+)
 from kvstore.operations.batches import fenced, unfenced
 from kvstore.service.protocol import DataService
 
@@ -26,7 +48,7 @@ class TxnEndpoint:
         self._limits = limits
         self._bodies = bodies
 
-    async def post(self, request: web.Request) -> web.Response:
+    async def txn(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         query = query_of(request, _PARAMETERS)
         refuse_conditions(request)
@@ -41,6 +63,26 @@ class TxnEndpoint:
         encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
         return document(request, await self._service.slices(keyspace).run(encoding))
 
+    async def batch(self, request: web.Request) -> web.Response:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        query = query_of(request, _PARAMETERS)
+        refuse_conditions(request)
+        timeout_ms = timeout_of(request, query, self._limits)
+        session, fence = session_of(request, keyspace), fence_in(query)
+        body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
+        limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
+        steps = decode_batch(body, request.content_type, limits)
+        operations = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
+        call, batch = Call(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
+        result = await (call.write(batch, session) if fence is None else call.write_as_txn(batch, session, fence))
+        if type(result) is Mismatch:
+            raise mismatch(result)
+        assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
+        assert len(result.results) == len(operations)
+        convert = partial(result_document, packed=format_of(request) is Format.MSGPACK)
+        results = await self._service.slices(keyspace).map(convert, result.results)
+        return document(request, {"revision": result.revision, "results": results}, etag=result.revision)
+
 
 def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
     """Raises only Invalid or TooLarge."""
@@ -48,3 +90,10 @@ def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
         body, content_type, "transaction", json=JSON_DOCUMENT, packed=PACKED_DOCUMENT, objects_max=OBJECTS_MAX
     )
     return (yield from txn_of(given, limits))
+
+
+def decode_batch(body: bytes, content_type: str, limits: Limits) -> Steps[list[BatchOperation]]:
+    """Raises only Invalid or TooLarge."""
+    most = limits.batch_operations_max
+    given = decode_document(body, content_type, "batch", json=JSON_BATCH, packed=PACKED_BATCH, objects_max=most)
+    return (yield from batch_of(given, limits))

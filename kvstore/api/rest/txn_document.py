@@ -1,11 +1,15 @@
-"""The compare/then/else document and its result, for POST /v1/txn and `kvctl txn`.
+"""Parses the operations of a transaction or batch, and renders their results. `kvctl txn` uses it too.
 
-Invariant: a field that is unknown, null or out of place is refused, so a mistake never weakens a condition.
+JSON gives bytes as UTF-8 text, or in a field with the suffix `_base64`. MessagePack uses binary strings.
+
+Invariant: a field that is unknown or out of place is refused, so a mistake never weakens a condition. A transaction
+           refuses null too; in a batch, null means omitted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, Literal, TypeVar, get_args
 
 import msgspec
@@ -14,6 +18,7 @@ from kvstore import operations as ops
 from kvstore.api.http.body import CountedObject
 from kvstore.api.http.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.api.rest.arguments import INT64_MAX, ttl_ms_of
+from kvstore.api.rest.conditions import with_ttl
 from kvstore.api.rest.cursors import prefix_end
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
@@ -24,6 +29,8 @@ NUMBERS: tuple[Number, ...] = get_args(Number)
 OPERATORS = ("==", "!=", "<", ">")
 OBJECTS_MAX = 2 * TXN_READ_KEYS_MAX + 2 * TXN_OPERATIONS_MAX  # conditions, the keys that they list, and both branches
 _BOUNDS = ("prefix", "start", "end")
+_CAS_CONDITIONS = ("revision", "expected", "absent")
+_LEAST: dict[str, int] = {"limit": 1} | {name: 0 for name in NUMBERS}
 
 _Fields = dict[str, Any]
 """An object's fields. Each is removed when it is used, and none may remain."""
@@ -37,19 +44,33 @@ class Document(msgspec.Struct, Generic[_C, _T], forbid_unknown_fields=True):
     otherwise: list[_T] = msgspec.field(default_factory=list, name="else")
 
 
-def _document_type(*, packed: bool) -> Any:
-    def shape(*binary: str, **fields: Any) -> Any:
-        for name in binary:
-            fields |= {name: bytes} if packed else {name: str, f"{name}_base64": bytes}
-        optional = [(name, kind, None) for name, kind in fields.items()]
-        return msgspec.defstruct("Fields", optional, bases=(CountedObject,), forbid_unknown_fields=True, gc=False)
+class BatchDocument(msgspec.Struct, Generic[_T], forbid_unknown_fields=True):
+    operations: list[_T]
 
+
+def _shape(*binary: str, packed: bool, nullable: bool = False, **fields: Any) -> Any:
+    """The type of an object whose fields are all optional. Those named in `binary` hold bytes."""
+    for name in binary:
+        fields |= {name: bytes} if packed else {name: str, f"{name}_base64": bytes}
+    optional = [(name, kind | None if nullable else kind, None) for name, kind in fields.items()]
+    return msgspec.defstruct("Fields", optional, bases=(CountedObject,), forbid_unknown_fields=True, gc=False)
+
+
+def _document_type(*, packed: bool) -> Any:
+    shape: Callable[..., Any] = partial(_shape, packed=packed)
     keys = list.__class_getitem__(shape("key", mod_revision=int))
     compare = shape("key", "value", *_BOUNDS, op=str, absent=bool, keys=keys, **dict.fromkeys(NUMBERS, int))
     operation = shape("key", "value", *_BOUNDS, op=str, ttl=float, lease=int, limit=int, reverse=bool, all=bool)
     return Document[compare, operation]  # type: ignore[valid-type]
 
 
+def _batch_type(*, packed: bool) -> Any:
+    one = _shape("key", "value", "expected", packed=packed, nullable=True, op=str, revision=int, absent=bool, ttl=float)
+    return BatchDocument[one]  # type: ignore[valid-type]
+
+
+JSON_BATCH = _batch_type(packed=False)
+PACKED_BATCH = _batch_type(packed=True)
 JSON_DOCUMENT = _document_type(packed=False)
 PACKED_DOCUMENT = _document_type(packed=True)
 
@@ -72,7 +93,18 @@ def txn_of(document: Document[Any, Any], limits: Limits) -> Steps[ops.Txn]:
     return txn
 
 
-def _each(name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _T], most: int) -> Steps[list[_T]]:
+def batch_of(document: BatchDocument[Any], limits: Limits) -> Steps[list[ops.BatchOperation]]:
+    """Validate a decoded JSON_BATCH or PACKED_BATCH. Raises only Invalid or TooLarge."""
+    if not document.operations:
+        raise Invalid("the batch is empty")
+    convert = partial(_batch_operation, limits)
+    return (yield from _each("operations", document.operations, convert, limits.batch_operations_max, "operation {1}"))
+
+
+def _each(
+    name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _T], most: int, place: str = "{0}[{1}]"
+) -> Steps[list[_T]]:
+    """Convert the array `name`. `place` formats that name and an index for error messages."""
     if len(given) > most:
         raise TooLarge(f"{name} has {len(given)} entries; at most {most} are allowed")
     converted = []
@@ -88,7 +120,7 @@ def _each(name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _
             if fields:
                 raise Invalid(f"{', '.join(fields)} cannot be combined with the other fields")
         except (Invalid, TooLarge) as error:
-            raise type(error)(f"{name}[{index}]: {error.message}") from None
+            raise type(error)(f"{place.format(name, index)}: {error.message}") from None
     return converted
 
 
@@ -101,9 +133,8 @@ def _fields(given: msgspec.Struct) -> _Fields:
         name = spelling.removesuffix("_base64")
         if name in fields:
             raise Invalid(f"give {name} or {name}_base64, not both")
-        least = int(name == "limit")
-        if type(value) is int and not least <= value <= INT64_MAX:
-            raise Invalid(f"{name} must be {least} to {INT64_MAX}")
+        if name in _LEAST and not _LEAST[name] <= value <= INT64_MAX:
+            raise Invalid(f"{name} must be {_LEAST[name]} to {INT64_MAX}")
         try:
             fields[name] = value.encode() if type(value) is str and name != "op" else value
         except UnicodeEncodeError:
@@ -175,6 +206,37 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             return ops.DeleteRange(0, start, end)
         case other:
             raise Invalid(f"unknown op {other[:16]!r}: expected put, delete, get, scan or delete_range")
+
+
+def _batch_operation(limits: Limits, fields: _Fields) -> ops.BatchOperation:
+    op = _take(fields, "op")
+    if op not in ("put", "delete", "cas", "get"):
+        raise Invalid(f"unknown op {op[:16]!r}: expected put, delete, cas or get")
+    key = _key(fields)
+    for name in ("value", "expected"):
+        if name in fields:
+            ops.check_value(fields[name], limits)
+    ttl_ms = ttl_ms_of(fields.pop("ttl")) if "ttl" in fields else 0
+    if ttl_ms and "value" not in fields:
+        raise Invalid("ttl needs a put or cas with a value")
+    if op == "cas":
+        return with_ttl(_cas(key, fields), ttl_ms)
+    if not fields.keys().isdisjoint(_CAS_CONDITIONS):
+        raise Invalid(f"{op!r} takes no condition; use cas")
+    if op == "put":
+        return with_ttl(ops.Put(0, key, _take(fields, "value")), ttl_ms)
+    return ops.Delete(0, key) if op == "delete" else ops.Get(0, key)
+
+
+def _cas(key: bytes, fields: _Fields) -> ops.Cas:
+    if len(fields.keys() & _CAS_CONDITIONS) != 1:
+        raise Invalid("cas needs exactly one of revision, expected and absent")
+    if not fields.pop("absent", True):
+        raise Invalid("absent must be true or omitted")
+    revision = None if "expected" in fields else fields.pop("revision", 0)  # 0 means absent
+    if revision is not None and not 0 <= revision <= INT64_MAX:
+        raise Invalid(f"a revision must be 0 to {INT64_MAX}")
+    return ops.Cas(0, key, fields.pop("value", None), revision, fields.pop("expected", None))
 
 
 def done_document(done: ops.TxnDone, *, packed: bool = False) -> Steps[dict[str, Any]]:
