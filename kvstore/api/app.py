@@ -26,23 +26,18 @@ from kvstore.api.http.server import FRONT_END, FrontEnd
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.rest.admin import AdminEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
-from kvstore.api.rest.consistency import ConsistencyEndpoint
-from kvstore.api.rest.defrag import DefragEndpoint
 from kvstore.api.rest.fast_path import DataPath
-from kvstore.api.rest.history import HistoryEndpoint
-from kvstore.api.rest.incr import IncrEndpoint
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
 from kvstore.api.rest.kv import KeyEndpoint
 from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.restore import RestoreEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
-from kvstore.api.rest.tokens import TokenEndpoint
-from kvstore.api.rest.ttl import TtlEndpoint
+from kvstore.api.rest.tokens import TokenEndpoint, whoami
 from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
-from kvstore.api.rest.whoami import whoami
 from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.stream.socket import STREAMS, StreamEndpoint
 from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
@@ -115,9 +110,7 @@ def build_app(
     backup = BackupEndpoint(
         service,
         admin.backups,
-        limits=limits,
         metrics=metrics,
-        bodies=bodies,
         node_name=node_name,
         cluster_id=cluster_id,
         dialer=dialer,
@@ -131,9 +124,7 @@ def build_app(
             service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name, cluster_id=cluster_id
         ),
         PlacementEndpoint(admin.placement, bodies=bodies),
-        DefragEndpoint(admin),
         KeyspaceEndpoint(admin.keyspaces, admin.tenants, bodies=bodies),
-        ConsistencyEndpoint(admin),
         TokenEndpoint(admin.credentials, bodies=bodies),
         backup,
         streams,
@@ -178,13 +169,16 @@ def _add_data_routes(
     snapshots = SnapshotEndpoint(service, limits=limits, bodies=bodies)
     txn = TxnEndpoint(service, limits=limits, bodies=bodies)
     leases = LeaseEndpoint(service, limits=limits, bodies=bodies)
-    ttl = TtlEndpoint(service, limits=limits, bodies=bodies)
+    keys = KeyEndpoint(service, limits=limits, bodies=bodies, cluster_id=cluster_id)
     watch = WatchEndpoint(service, limits=limits, bodies=bodies)
     workflows = WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies)
     app.on_shutdown.append(watch.close)
     for endpoint in (
         Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
         Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),
+        Endpoint(
+            "POST", "/v1/restore/{keyspace}", "restore", RestoreEndpoint(service, limits=limits, bodies=bodies).restore
+        ),
         Endpoint("POST", "/v1/batch/{keyspace}", "batch", txn.batch),
         Endpoint("POST", "/v1/txn/{keyspace}", "txn", txn.txn),
         Endpoint("POST", "/v1/leases/{keyspace}", "grantLease", leases.grant),
@@ -195,11 +189,11 @@ def _add_data_routes(
         Endpoint("POST", "/v1/snapshots/{keyspace}", "takeSnapshot", snapshots.take),
         Endpoint("PUT", "/v1/snapshots/{keyspace}", "renewSnapshot", snapshots.renew),
         Endpoint("DELETE", "/v1/snapshots/{keyspace}", "releaseSnapshot", snapshots.release),
-        Endpoint("GET", f"/v1/ttl/{KEY_PATH}", "getTtl", ttl.get),
-        Endpoint("PUT", f"/v1/ttl/{KEY_PATH}", "setTtl", ttl.put),
-        Endpoint("DELETE", f"/v1/ttl/{KEY_PATH}", "removeTtl", ttl.delete),
-        Endpoint("POST", f"/v1/incr/{KEY_PATH}", "incr", IncrEndpoint(service, limits=limits, bodies=bodies).post),
-        Endpoint("GET", f"/v1/history/{KEY_PATH}", "history", HistoryEndpoint(service, limits=limits).get),
+        Endpoint("GET", f"/v1/ttl/{KEY_PATH}", "getTtl", keys.get_ttl),
+        Endpoint("PUT", f"/v1/ttl/{KEY_PATH}", "setTtl", keys.set_ttl),
+        Endpoint("DELETE", f"/v1/ttl/{KEY_PATH}", "removeTtl", keys.remove_ttl),
+        Endpoint("POST", f"/v1/incr/{KEY_PATH}", "incr", keys.incr),
+        Endpoint("GET", f"/v1/history/{KEY_PATH}", "history", keys.history),
         Endpoint("GET", "/v1/watch/{keyspace}", "watch", watch.handle),
         Endpoint("POST", "/v1/watch/{keyspace}", "resumeWatch", watch.handle),
         Endpoint("GET", "/v1/workflows/{keyspace}", "listRuns", workflows.listing),
@@ -222,9 +216,7 @@ def _description(limits: Limits) -> bytes:
 def _endpoints(
     admin: AdminEndpoint,
     placement: PlacementEndpoint,
-    defrag: DefragEndpoint,
     keyspaces: KeyspaceEndpoint,
-    consistency: ConsistencyEndpoint,
     tokens: TokenEndpoint,
     backup: BackupEndpoint,
     streams: StreamEndpoint,
@@ -244,18 +236,17 @@ def _endpoints(
         Endpoint("POST", "/v1/shards/{id}/transfer", "transferLeadership", admin.transfer),
         Endpoint("POST", "/v1/shards/{id}/split", "splitShard", admin.split),
         Endpoint("POST", "/v1/shards/{id}/merge", "mergeShard", admin.merge),
-        Endpoint("POST", "/v1/shards/{id}/check", "checkShard", consistency.check),
+        Endpoint("POST", "/v1/shards/{id}/check", "checkShard", admin.check),
         Endpoint("POST", "/v1/shards/{id}/replicas", "addReplica", admin.add_replica),
         Endpoint("DELETE", "/v1/shards/{id}/replicas/{node}", "removeReplica", admin.remove_replica),
         Endpoint("GET", "/v1/shards/{id}/backup", "backupShard", backup.backup),
-        Endpoint("POST", "/v1/restore/{keyspace}", "restore", backup.restore),
         Endpoint("POST", "/v1/shards/scatter", "scatterShards", placement.scatter),
         Endpoint("GET", "/v1/operators", "listOperators", admin.operators),
         Endpoint("DELETE", "/v1/operators/{id}", "cancelOperator", placement.cancel_operator),
         Endpoint("GET", "/v1/members/{name}/drain", "drainProgress", placement.drain_progress),
         Endpoint("POST", "/v1/members/{name}/drain", "drainMember", placement.drain),
         Endpoint("DELETE", "/v1/members/{name}/drain", "undrainMember", placement.undrain),
-        Endpoint("POST", "/v1/members/{name}/defrag", "defragmentMember", defrag.post),
+        Endpoint("POST", "/v1/members/{name}/defrag", "defragmentMember", admin.defrag),
         Endpoint("GET", "/v1/tokens", "listTokens", tokens.listing),
         Endpoint("POST", "/v1/tokens", "createToken", tokens.create),
         Endpoint("PATCH", "/v1/tokens/{name}", "updateToken", tokens.update),

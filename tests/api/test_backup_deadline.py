@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.api.rest.backup_deadline import progress_deadline
+from kvstore.api.rest.backup import progress_deadline
 from kvstore.base.limits import MIB
 from tests.storage.conformance.machine import VirtualLoop
 

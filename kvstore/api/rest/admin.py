@@ -217,6 +217,14 @@ class AdminEndpoint:
         data = await self._bodies.read(request, _ADMIN_BODY_BYTES_MAX, "body")
         return decode_json(msgspec.json.Decoder(kind).decode, data, "body")
 
+    async def check(self, request: web.Request) -> web.Response:
+        query_of(request, _NO_PARAMETERS)
+        return document(request, await self._admin.check_consistency(shard_of(request)))
+
+    async def defrag(self, request: web.Request) -> web.Response:
+        query_of(request, _NO_PARAMETERS)
+        return document(request, await self._admin.defragment(decode_name(segment_of(request, 3), "member")))
+
 
 def _member_of(request: web.Request) -> str:
     name = request.query["member"]

@@ -1,4 +1,4 @@
-"""GET /v1/shards/{id}/backup streams a shard snapshot. POST /v1/restore/{keyspace} writes records back.
+"""GET /v1/shards/{id}/backup streams a shard snapshot, from this node or through it.
 
 The format is defined in backup/frames. A truncated stream has no end frame. If the node aborts, a final frame gives the
 reason.
@@ -13,25 +13,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
-from typing import Annotated
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+from urllib.parse import quote, quote_from_bytes
 
-import msgspec
+import aiohttp
 from aiohttp import web
 
-from kvstore.api.http.body import BodyReader, decode_body
-from kvstore.api.http.encoding import bytes_field, document
-from kvstore.api.http.identity import caller_of
+from kvstore.api.http.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.admin import shard_of
-from kvstore.api.rest.arguments import INT64_MAX, decode_name, integer_in, query_of, segment_of, timeout_of
-from kvstore.api.rest.backup_deadline import TOO_SLOW, progress_deadline
-from kvstore.api.rest.backup_leases import plan_leases, restore_leases
-from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
-from kvstore.api.rest.call import single
+from kvstore.api.rest.arguments import INT64_MAX, integer_in, query_of
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.backup.frames import (
     Kind,
-    LeaseGrant,
     PieceEnd,
     PieceHeader,
     encode_attributes,
@@ -40,21 +35,19 @@ from kvstore.backup.frames import (
     encode_header,
     encode_leases,
 )
-from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
+from kvstore.base.errors import Compacted, DamagedRecord, Invalid, NotFound, ShareExceeded, TooLarge, Unavailable
 from kvstore.base.limits import (
     COST_BYTES,
     LONG_KEY_BYTES_MAX,
     MIB,
-    RESTORE_RECORDS_MAX,
     SNAPSHOT_CHUNK_BYTES,
-    Limits,
+    SNAPSHOT_SECONDS_MAX,
 )
-from kvstore.base.long_work import Steps
 from kvstore.base.metrics import Metrics
 from kvstore.base.rate_limit import TokenBucket
-from kvstore.operations import Item, Mutation, Restore, Restored, TimedRestore, check_restore
-from kvstore.operations.imports import Import, ImportStep
+from kvstore.base.shares import Shares
 from kvstore.operations.traits import SCANNED_PER_COST
+from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
@@ -63,23 +56,11 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 logger = logging.getLogger(__name__)
 
 BYTES_PER_SECOND_MAX = 64 * MIB
-
-_Bounded = msgspec.Meta(max_length=2 * RESTORE_RECORDS_MAX)  # ends decoding early; check_restore has the exact limit
-
-
-class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The fields of a Restore operation without `seq`, in MessagePack."""
-
-    key: bytes
-    revision: int
-    records: Annotated[list[Item], _Bounded]
-    ttls_ms: Annotated[list[int], _Bounded] | None = None  # one per record; 0 = no TTL
-    leases: Annotated[list[int], _Bounded] | None = None  # one per record; 0 = none
-    grants: Annotated[list[LeaseGrant], msgspec.Meta(max_length=RESTORE_RECORDS_MAX)] = []
-    step: ImportStep | None = None  # of an import from etcd
-
-
-_bodies = msgspec.msgpack.Decoder(RestoreBody)
+FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
+STREAMS_MAX = 8  # so one keyspace can have four
+READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
+PROGRESS_BYTES = 16 * MIB  # 28 kB/s: the parallel streams of one backup may share a slow link
+TOO_SLOW = f"timed out: less than {PROGRESS_BYTES // MIB} MiB were sent in {SNAPSHOT_SECONDS_MAX} s"
 
 
 class BackupEndpoint:
@@ -88,18 +69,14 @@ class BackupEndpoint:
         service: DataService,
         backups: Backups,
         *,
-        limits: Limits,
         metrics: Metrics,
-        bodies: BodyReader,
         node_name: str,
         cluster_id: str,
         dialer: PeerDialer = PLAINTEXT,
     ) -> None:
         self._service = service
         self._backups = backups
-        self._limits = limits
         self._metrics = metrics
-        self._bodies = bodies
         self._node_name = node_name
         self._cluster_id = cluster_id
         self._stopping = False
@@ -193,30 +170,104 @@ class BackupEndpoint:
         self._stopping = True
         await self._relay.close()
 
-    async def restore(self, request: web.Request) -> web.Response:
-        keyspace = decode_name(segment_of(request, 3), "keyspace")
-        timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
-        body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
-        steps = _decode_restore(body, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
-        operation, lease_steps = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
-        service = self._service.acting_for(caller_of(request))
-        result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
-        assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
-        await restore_leases(service, keyspace, lease_steps, timeout_ms)
-        return document(request, {"revision": result.revision, **bytes_field("end", result.end)})
+
+@asynccontextmanager
+async def progress_deadline() -> AsyncIterator[Callable[[int], None]]:
+    """Yield a function that counts sent bytes. Raises TimeoutError if PROGRESS_BYTES take SNAPSHOT_SECONDS_MAX."""
+    pending = 0
+
+    def sent(size: int) -> None:
+        nonlocal pending
+        pending += size
+        if pending >= PROGRESS_BYTES:
+            pending = 0
+            timeout.reschedule(asyncio.get_running_loop().time() + SNAPSHOT_SECONDS_MAX)
+
+    async with asyncio.timeout(SNAPSHOT_SECONDS_MAX) as timeout:
+        yield sent
 
 
-def _decode_restore(body: bytes, limits: Limits) -> Steps[tuple[Restore, list[Mutation]]]:
-    """The restore, and the mutations that then restore its leases. Raises Invalid or TooLarge."""
-    given = decode_body(_bodies.decode, body, "restore")
-    yield None
-    operation = Restore(0, given.key, given.revision, given.records)
-    if given.ttls_ms is not None:
-        operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
-    if given.step is not None:
-        if given.ttls_ms or given.leases or given.grants:
-            raise Invalid("an import step carries its own leases, and takes no TTLs")
-        operation = Import(0, given.key, given.revision, given.records, given.step)
-    check_restore(operation, limits)
-    yield None
-    return operation, plan_leases(given.records, given.leases, given.grants)
+class BackupRelay:
+    """Streams a shard's backup from another node, for callers that can reach only this one.
+
+    Invariant: only addresses from this node's own routes are contacted, and the request that is passed on does not ask
+               for forwarding, so it takes one hop.
+    Invariant: bytes are copied unchanged. A stream that breaks has no end frame, which the caller detects.
+    """
+
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
+        self._sessions: set[aiohttp.ClientSession] = set()
+        self._shares = Shares(STREAMS_MAX)
+        self._turn = 0
+
+    async def relay(
+        self,
+        request: web.Request,
+        addresses: Sequence[str],
+        shard: int,
+        start: bytes,
+        end: bytes,
+        revision: int | None = None,
+        *,
+        keyspace: int = 0,
+    ) -> web.StreamResponse:
+        """From the first address that serves it. Raises Compacted, Overloaded or Unavailable."""
+        if not self._shares.allows(keyspace):
+            raise ShareExceeded("this node is already forwarding as many backups of the keyspace as it can")
+        path = f"/v1/shards/{shard}/backup?start={quote_from_bytes(start, '')}&end={quote_from_bytes(end, '')}"
+        path += "" if revision is None else f"&revision={revision}"
+        self._turn += 1  # a retry starts at another replica
+        first = self._turn % len(addresses)
+        problems = []
+        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
+        connector = aiohttp.TCPConnector(socket_factory=self._dialer.make_socket)
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
+            self._sessions.add(session)
+            self._shares.add(keyspace, 1)
+            try:
+                for address in (*addresses[first:], *addresses[:first]):
+                    if session.closed:
+                        raise Unavailable("the node is stopping")
+                    session.headers.update(_caller_headers(request, path))
+                    try:
+                        source = await session.get(
+                            self._dialer.url(address, path), ssl=self._dialer.ssl, allow_redirects=False
+                        )
+                    except (aiohttp.ClientError, OSError) as error:
+                        problems.append(f"{address}: {error}")
+                        continue
+                    async with source:
+                        if source.status == 200:
+                            return await _copy(source, request)
+                        if source.status == HTTPStatus.GONE:
+                            raise Compacted("the snapshot is no longer pinned")
+                        problems.append(f"{address}: HTTP {source.status}")
+            finally:
+                self._sessions.discard(session)
+                self._shares.add(keyspace, -1)
+        raise Unavailable(f"no replica served shard {shard}: {'; '.join(problems)}")
+
+    async def close(self) -> None:
+        for session in list(self._sessions):
+            await session.close()
+
+
+def _caller_headers(request: web.Request, path: str) -> dict[str, str]:
+    """Name the caller under this node's signature. Its own credentials are never passed on."""
+    if AUTHENTICATOR not in request.app:
+        return {}
+    name = caller_of(request).name
+    signature = request.app[AUTHENTICATOR].peer_signature(path.partition("?")[0], name)
+    return {SIGNATURE_HEADER: signature, PRINCIPAL_HEADER: quote(name)}
+
+
+async def _copy(source: aiohttp.ClientResponse, request: web.Request) -> web.StreamResponse:
+    response = web.StreamResponse(headers={"Content-Type": BACKUP})
+    await response.prepare(request)
+    with suppress(aiohttp.ClientError, OSError):
+        async with progress_deadline() as sent:
+            async for data in source.content.iter_any():
+                await response.write(data)
+                sent(len(data))
+    return response

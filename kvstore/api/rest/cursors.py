@@ -11,10 +11,10 @@ Invariant: a cursor stays within its request's range.
 from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kvstore.base.errors import Invalid
+from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
 
@@ -117,3 +117,20 @@ def _lower(one: bytes, other: bytes) -> bytes:
     if not one:
         return other
     return min(one, other) if other else one
+
+
+def span_of(query: Mapping[str, bytes], *, reverse: bool) -> Span:
+    """The range that a request names, from its cursor on. Raises Invalid, TooLarge."""
+    prefix = query.get("prefix")
+    start, end = query.get("start", b""), query.get("end", b"")
+    if prefix is not None:
+        if "start" in query or "end" in query:
+            raise Invalid("give a prefix, or start and end, not both")
+        start, end = prefix, prefix_end(prefix)
+    if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
+    if end and start > end:
+        raise Invalid("the range start must not be greater than its end")
+    span = Span(start=start, end=end)
+    cursor = query.get("cursor")
+    return span if cursor is None else resume(span, cursor, reverse=reverse)

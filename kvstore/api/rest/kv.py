@@ -1,10 +1,11 @@
-"""GET, PUT and DELETE of one key: /v1/kv/{keyspace}/{key}.
+"""Requests on one key: its value (/v1/kv), time to live (/v1/ttl), counter (/v1/incr) and changes (/v1/history).
 
 The value is the body, as raw bytes; its ETag is the key's mod_revision; HTTP's conditions are compare-and-set.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -39,19 +40,40 @@ from kvstore.api.rest.conditions import (
     conditional_put,
     expected_of,
     not_modified,
+    refuse_conditions,
     with_ttl,
 )
 from kvstore.api.rest.fence import fence_in
-from kvstore.api.rest.snapshot_argument import snapshot_in
+from kvstore.api.rest.snapshots import snapshot_in
 from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.limits import Limits
-from kvstore.operations import Batch, BatchDone, Cas, Delete, Found, Get, GetAt, Mismatch, Put
+from kvstore.operations import (
+    Batch,
+    BatchDone,
+    Cas,
+    Change,
+    Delete,
+    Found,
+    Get,
+    GetAt,
+    GetTtl,
+    HistoryPage,
+    Incr,
+    KeyHistory,
+    Mismatch,
+    Put,
+    SetTtl,
+)
 from kvstore.operations.batches import Fence
+from kvstore.operations.leases import KeyLease, LeaseTtl
 from kvstore.service.protocol import DataService
 
 READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "snapshot", "timeout_ms"})
 WRITE_PARAMETERS = CONDITION_PARAMETERS | {"fence", "timeout_ms"}
 PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl", "lease"}
+INCR_PARAMETERS = frozenset({"delta", "ttl", "timeout_ms"})
+HISTORY_PARAMETERS = frozenset({"limit", "cursor", "timeout_ms"})
+TTL_PARAMETERS = frozenset({"timeout_ms"})
 _encode_json = msgspec.json.Encoder().encode
 
 
@@ -118,6 +140,66 @@ class KeyEndpoint:
         revision = await _write(call, operation, session, fence_in(query))
         return document(request, {"deleted": revision > 0, "revision": revision})
 
+    async def incr(self, request: web.Request) -> web.Response:
+        keyspace, key = address_of(request)
+        query = query_of(request, INCR_PARAMETERS)
+        refuse_conditions(request)
+        session = session_of(request, keyspace)
+        delta = integer_in(query, "delta", 1, low=-INT64_MAX - 1, high=INT64_MAX)
+        await self._bodies.require_empty(request)
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        found = await call.write(Incr(session.seq, key, delta, ttl_in(query)), session)
+        if type(found) is Mismatch:
+            raise Conflict("the value is not a decimal 64-bit integer, or the sum would overflow", detail=found)
+        assert type(found) is Found, f"an increment returned {type(found).__name__}"
+        return document(request, {"value": int(found.value), "revision": found.mod_revision}, etag=found.mod_revision)
+
+    async def history(self, request: web.Request) -> web.Response:
+        keyspace, key = address_of(request)
+        query = query_of(request, HISTORY_PARAMETERS)
+        limit = integer_in(query, "limit", self._limits.scan_keys_max, low=1, high=self._limits.scan_keys_max)
+        before = integer_in(query, "cursor", 0, low=1, high=INT64_MAX)
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        page = await call.read(KeyHistory(0, key, before, limit))
+        assert type(page) is HistoryPage, f"a history read returned {type(page).__name__}"
+        changes = await self._service.slices(keyspace).map(partial(_change, format_=format_of(request)), page.changes)
+        return document(request, {"changes": changes, "cursor": page.cursor, "compacted": page.compacted})
+
+    async def get_ttl(self, request: web.Request) -> web.Response:
+        keyspace, key = address_of(request)
+        timeout_ms = timeout_of(request, query_of(request, TTL_PARAMETERS), self._limits)
+        call = Call(self._service, request, keyspace, timeout_ms)
+        left_ms = await call.read(GetTtl(0, key))
+        if isinstance(left_ms, KeyLease):
+            lease = left_ms.lease
+            left_ms = await call.read(LeaseTtl(0, lease))
+            assert type(left_ms) is int, f"a TTL read returned {type(left_ms).__name__}"
+            return document(request, {"ttl": max(1, left_ms) / 1_000, "lease": lease})
+        if left_ms is None:
+            raise NotFound("the key does not exist")
+        assert type(left_ms) is int, f"a TTL read returned {type(left_ms).__name__}"
+        return document(request, {"ttl": left_ms / 1_000 or None})
+
+    async def set_ttl(self, request: web.Request) -> web.Response:
+        query = query_of(request, TTL_PARAMETERS | {"ttl"})
+        if "ttl" not in query:
+            raise Invalid("?ttl=SECONDS is required; to remove a TTL, use DELETE")
+        return await self._change_ttl(request, query)
+
+    async def remove_ttl(self, request: web.Request) -> web.Response:
+        return await self._change_ttl(request, query_of(request, TTL_PARAMETERS))
+
+    async def _change_ttl(self, request: web.Request, query: dict[str, bytes]) -> web.Response:
+        keyspace, key = address_of(request)
+        refuse_conditions(request)
+        session, ttl_ms = session_of(request, keyspace), ttl_in(query)
+        await self._bodies.require_empty(request)
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        revision = await call.write(SetTtl(session.seq, key, ttl_ms), session)
+        if not revision:
+            raise NotFound("the key does not exist")
+        return document(request, {"ttl": ttl_ms / 1_000 or None, "revision": revision})
+
 
 async def _write(call: Call, write: Put | Cas | Delete, session: Session, fence: Fence | None, lease: int = 0) -> int:
     if fence is None and not lease:
@@ -147,3 +229,9 @@ def _value_response(request: web.Request, key: bytes, found: Found, headers: dic
         packed: dict[str, Any] = {"key": key, **found_msgpack(found)}
         return web.Response(body=encode_msgpack(packed), headers=headers)
     return web.Response(body=_encode_json({**bytes_field("key", key), **found_json(found)}), headers=headers)
+
+
+def _change(change: Change, format_: Format) -> dict[str, Any]:
+    if change.record is None:
+        return {"type": "delete", "mod_revision": change.revision}
+    return {"type": "put", **(found_json if format_ is Format.JSON else found_msgpack)(change.record)}

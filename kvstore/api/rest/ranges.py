@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from aiohttp import web
@@ -28,10 +28,10 @@ from kvstore.api.rest.arguments import (
 )
 from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, prefix_end, rest_of, resume
-from kvstore.api.rest.snapshot_argument import snapshot_in
-from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout, TooLarge
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, rest_of, span_of
+from kvstore.api.rest.snapshots import snapshot_in
+from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout
+from kvstore.base.limits import Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
 from kvstore.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
@@ -262,20 +262,3 @@ async def _replan(attempt: int, deadline: float, error: StaleRoute) -> None:
     if attempt >= _REPLANS_MAX or _left_ms(deadline) == 1:
         raise error
     await asyncio.sleep(_REPLAN_SECONDS * (attempt + 1))
-
-
-def span_of(query: Mapping[str, bytes], *, reverse: bool) -> Span:
-    """The range that a request names, from its cursor on. Raises Invalid, TooLarge."""
-    prefix = query.get("prefix")
-    start, end = query.get("start", b""), query.get("end", b"")
-    if prefix is not None:
-        if "start" in query or "end" in query:
-            raise Invalid("give a prefix, or start and end, not both")
-        start, end = prefix, prefix_end(prefix)
-    if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
-        raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
-    if end and start > end:
-        raise Invalid("the range start must not be greater than its end")
-    span = Span(start=start, end=end)
-    cursor = query.get("cursor")
-    return span if cursor is None else resume(span, cursor, reverse=reverse)

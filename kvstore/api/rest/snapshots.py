@@ -1,6 +1,8 @@
-"""POST, PUT and DELETE of /v1/snapshots/{keyspace}: take, renew and release a snapshot."""
+"""Takes, renews and releases snapshots (/v1/snapshots), and checks the tokens that reads present."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 import msgspec
 from aiohttp import web
@@ -9,8 +11,10 @@ from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of, ttl_in
 from kvstore.api.rest.call import Call
-from kvstore.api.rest.ranges import span_of
+from kvstore.api.rest.cursors import span_of
+from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import Limits
+from kvstore.base.resume_token import origin_of
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
     RenewSnapshot,
@@ -61,3 +65,18 @@ class SnapshotEndpoint:
     def _call(self, request: web.Request, query: dict[str, bytes]) -> Call:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         return Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+
+
+def snapshot_in(query: Mapping[str, bytes], service: DataService, cluster: str, keyspace: str) -> SnapshotToken | None:
+    """The ?snapshot= of a read. Shards see only revisions, so its cluster and keyspace must be checked here."""
+    if "snapshot" not in query:
+        return None
+    if "revision" in query or query.get("consistency") == b"stale":
+        raise Invalid("the snapshot cannot be combined with revision or consistency=stale")
+    token = SnapshotToken.decode(query["snapshot"].decode("latin-1"))
+    number = service.routes()[1].get(keyspace)
+    if number is None:  # NOT_FOUND would read as a missing key
+        raise Unavailable(f"the keyspace {keyspace!r} does not exist, or this node does not know it yet")
+    if token.origin != origin_of(cluster, number):
+        raise Invalid("the snapshot belongs to another cluster or keyspace")
+    return token

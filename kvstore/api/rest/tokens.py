@@ -1,4 +1,4 @@
-"""/v1/tokens manages credentials. /v1/policy exports and imports them, with tenant limits, for backups."""
+"""Credentials: /v1/tokens manages them, /v1/policy exports and imports them, and /v1/whoami shows the caller's."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
-from kvstore.api.http.encoding import document
+from kvstore.api.http.encoding import bytes_field, document
+from kvstore.api.http.identity import AUTHENTICATOR, principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
@@ -78,3 +79,16 @@ def _uncached(request: web.Request, body: object) -> web.Response:
     response = document(request, body)
     response.headers["Cache-Control"] = "no-store"
     return response
+
+
+async def whoami(request: web.Request) -> web.Response:
+    query_of(request, frozenset())
+    principal = principal_of(request)
+    grants = [
+        {"keyspace": grant.keyspace, "access": grant.access, **bytes_field("prefix", grant.prefix)}
+        for grant in principal.grants
+    ]
+    enabled = AUTHENTICATOR in request.app and request.app[AUTHENTICATOR].enabled
+    return document(
+        request, {"name": principal.name, "role": principal.role, "grants": grants, "authentication": enabled}
+    )

@@ -26,8 +26,7 @@ from kvstore.api.http.problems import problem_of
 from kvstore.api.http.sockets import reset
 from kvstore.api.http.sse import KEEPALIVE, RETRY, event_stream, message
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
-from kvstore.api.rest.cursors import Span
-from kvstore.api.rest.ranges import span_of
+from kvstore.api.rest.cursors import Span, span_of
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
 from kvstore.base.limits import KIB, Limits
 from kvstore.base.long_work import Slices
