@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.api.etcd import errors, lock_queue
+from kvstore.api.etcd import errors, lock
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.operations.leases import LeaseTtl, RevokeLease
 from tests.etcd.clients import Refused
@@ -42,7 +42,7 @@ def test_a_refused_call_revokes_the_lease_that_it_granted(etcd, prefix):
 
 @pytest.mark.parametrize("own_lease", [False, True])
 def test_a_contender_that_cannot_leave_the_queue_reports_an_unknown_outcome(etcd, prefix, monkeypatch, own_lease):
-    monkeypatch.setattr(lock_queue, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(lock, "RETRY_SECONDS", 0)
     lease = etcd.call("LeaseGrant", TTL=60).ID if own_lease else 0
     queue = {"key": prefix, "range_end": prefix + b"z"}
     refuse(monkeypatch, "read", errors.PERMISSION_DENIED, lambda one: isinstance(one, LeaseTtl))

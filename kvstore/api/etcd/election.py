@@ -1,4 +1,4 @@
-"""etcd's Election service. The leader is the head of a lock_queue.py queue."""
+"""etcd's Election service. The leader is the head of a `lock.LockQueue`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.lease import grant_new
-from kvstore.api.etcd.lock_queue import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
+from kvstore.api.etcd.lock import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError, ShareExceeded
 from kvstore.operations.etcd import KeyValue, NestedTxn, Update

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from kvstore.api.etcd import cluster, errors, unsupported
+from kvstore.api.etcd import errors, unsupported
 from kvstore.api.etcd.auth import Auth
 from kvstore.api.etcd.directory import Directory
-from kvstore.api.etcd.maintenance import Maintenance
+from kvstore.api.etcd.maintenance import ClientUrls, Maintenance
 from kvstore.api.etcd.rpc import Call, Method
 from kvstore.api.http.identity import identify
 from kvstore.base.errors import KVError
@@ -36,19 +36,18 @@ class Endpoint:
         tenants: TenantActions,
         cluster_id: str,
         node_name: str,
-        client_urls: cluster.ClientUrls,
+        client_urls: ClientUrls,
         disk_full: Callable[[], bool],
     ) -> None:
         """Unless `fixed`, the listener's `keyspace` is only for callers without grants, such as root."""
         directory = Directory(availability, authenticator.policy, cluster_id, node_name)
         self.keyspace = keyspace
-        self.maintenance = Maintenance(directory, availability, tenants, disk_full)
+        self.maintenance = Maintenance(directory, availability, tenants, disk_full, client_urls)
         self._service = service
         self._authenticator = authenticator
         self._auth = Auth(authenticator, directory, keyspace, fixed=fixed)
         methods = (
             *data_methods,
-            *cluster.methods(directory, client_urls),
             *self.maintenance.methods(),
             *self._auth.methods(),
             *unsupported.methods(),

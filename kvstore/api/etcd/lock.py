@@ -1,14 +1,207 @@
-"""etcd's Lock service. lock_queue.py does the waiting."""
+"""etcd's Lock service, and the queue behind a lock or an election.
+
+The queue is laid out as by etcd's Go `concurrency` package, so that both interoperate.
+Each contender owns the key NAME/LEASE, with the lease id in hexadecimal. The key with the lowest create revision wins.
+
+Invariant: a contender wins only if its key and its lease both exist after every older key has gone.
+Invariant: a watch is open before the read that decides to wait on it, so no deletion is missed.
+Invariant: a call that fails takes back its key, and any lease that it granted. If it cannot, its outcome is unknown.
+"""
 
 from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
-from kvstore.api.etcd.convert import key_range
-from kvstore.api.etcd.lock_queue import LockQueue, unary
-from kvstore.api.etcd.rpc import Call, Message, Method
-from kvstore.operations.etcd import NestedTxn, Remove
+from kvstore.api.etcd.convert import key_range, prefix_range
+from kvstore.api.etcd.lease import grant_new
+from kvstore.api.etcd.ranges import further_part
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
+from kvstore.base.errors import KVError
+from kvstore.base.position import key_after
+from kvstore.base.tasks import Tasks
+from kvstore.operations import Mutation
+from kvstore.operations.etcd import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
+from kvstore.operations.keys import Compare
+from kvstore.operations.leases import LeaseTtl, RevokeLease
+from kvstore.service.protocol import EventSource
+
+DEFAULT_TTL_SECONDS = 60  # of the lease for a request that names none
+RETRY_SECONDS = 0.2
+CLEANUP_ATTEMPTS = 3
+SESSION_EXPIRED = errors.EtcdError(Status.UNKNOWN, "mutex: session is expired")
+
+_cleanups = Tasks()
+
+
+class Ticket(NamedTuple):
+    """A place in a queue."""
+
+    key: bytes
+    create_revision: int
+    lease: int
+
+    def exists(self) -> Compare:
+        return Compare(self.key, "create_revision", "==", self.create_revision)
+
+    def removal(self) -> NestedTxn:
+        return NestedTxn(0, [self.exists()], [Remove(*key_range(self.key, b""))])
+
+
+class LockQueue:
+    """One call's access to the queue with this name."""
+
+    def __init__(self, batcher: Batcher, call: Call, name: bytes) -> None:
+        self._batcher = batcher
+        self._call = call
+        self._start, self._end = prefix_range(name + b"/")
+        self._waited = False
+
+    async def watch(self) -> EventSource:
+        return await self._watch(self._start, self._end)
+
+    async def head(self, revision: int = 0) -> tuple[KeyValue | None, int]:
+        """The winner at this revision, and the revision that was read."""
+        return await self._select(Range(0, self._start, self._end, 1, revision, sort="create_revision"))
+
+    async def acquire(self, lease: int, value: bytes | None = None) -> tuple[Ticket, int]:
+        """Join the queue and wait to win. Returns the ticket and a revision at which it had won."""
+        granted = not lease
+        lease = lease or await grant_new(self._batcher, self._call, DEFAULT_TTL_SECONDS)
+        key = self._start + b"%x" % lease
+        put = Update(key, value or b"", lease)
+        join = NestedTxn(0, [Ticket(key, 0, lease).exists()], [put], [Range(0, *key_range(key, b""), keys_only=True)])
+        if value is not None:
+            join.otherwise.append(NestedTxn(0, [Compare(key, "value", "!=", value)], [put]))
+        joining = self._batcher.write(self._call, join)
+        try:
+            ticket = _ticket(await asyncio.shield(joining), key, lease)
+            return ticket, await self._wait(ticket)
+        except (asyncio.CancelledError, RpcError, KVError) as error:
+            leaving = (
+                undo(self._batcher, self._call, RevokeLease(0, lease)) if granted else self._leave(joining, key, lease)
+            )
+            cleanup = _cleanups.spawn(leaving, awaited=True)
+            if await asyncio.shield(cleanup) or isinstance(error, asyncio.CancelledError):
+                raise
+            raise errors.TIMED_OUT() from error
+
+    async def _leave(self, joining: Awaitable[NestedDone], key: bytes, lease: int) -> bool:
+        """False if the key stays until its lease ends."""
+        try:
+            joined = await joining
+        except RpcError:  # which already tells whether the key may exist
+            return True
+        if not joined.succeeded and not self._waited:  # an earlier call may hold the lock with this key
+            return True
+        return await undo(self._batcher, self._call, _ticket(joined, key, lease).removal())
+
+    async def _wait(self, ticket: Ticket) -> int:
+        filters = (0, 0, 0, ticket.create_revision - 1)  # never 0, since the first write has revision 2
+        older = Range(
+            0, self._start, self._end, 1, keys_only=True, sort="create_revision", descending=True, filters=filters
+        )
+        read = self._batcher.read
+        while True:
+            try:
+                ahead, _ = await self._select(older)
+                own, left_ms = await asyncio.gather(
+                    read(self._call, NestedTxn(0, [ticket.exists()], [])), read(self._call, LeaseTtl(0, ticket.lease))
+                )
+                if not own.succeeded or not left_ms:
+                    raise SESSION_EXPIRED()
+                if ahead is None:
+                    return int(own.revision)
+                self._waited = True
+                await self._until_deleted(ticket, Ticket(ahead.key, ahead.create_revision, ahead.lease))
+            except (RpcError, KVError) as error:
+                await pause_or_raise(self._call, error)
+
+    async def _until_deleted(self, *tickets: Ticket) -> None:
+        """Wait for any of these to go. Watching only the predecessor means that a release wakes one waiter."""
+        with ExitStack() as stack:
+            watches = [stack.enter_context(closing(await self._watch(one.key, key_after(one.key)))) for one in tickets]
+            if (await self._batcher.read(self._call, NestedTxn(0, [one.exists() for one in tickets], []))).succeeded:
+                tasks = [asyncio.create_task(_deletion(watch)) for watch in watches]
+                for task in tasks:
+                    stack.callback(task.cancel)
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*done)
+
+    async def _watch(self, start: bytes, end: bytes) -> EventSource:
+        return await self._call.service.watch(self._call.keyspace, start, end, timeout_ms=self._call.timeout_ms)
+
+    async def _select(self, part: Range) -> tuple[KeyValue | None, int]:
+        """The first key by create revision, over all the parts in which a long queue is read."""
+        found: list[KeyValue] = []
+        ranged, slices = await self._batcher.read(self._call, part), self._call.slices()
+        while True:
+            found = sorted(found + ranged.items, key=lambda item: item.create_revision, reverse=part.descending)[:1]
+            revision = part.revision or ranged.revision
+            if ranged.cursor is None:
+                return next(iter(found), None), revision
+            part = replace(part, start=ranged.cursor, revision=revision)
+            ranged = await further_part(self._batcher, self._call, part, slices, serializable=False)
+
+
+async def undo(batcher: Batcher, call: Call, operation: Mutation) -> bool:
+    """Take back an earlier step of a call that failed. Returns whether that succeeded."""
+    for _ in range(CLEANUP_ATTEMPTS):
+        try:
+            await batcher.write(call, operation)
+            return True
+        except RpcError as error:
+            if not _is_temporary(call, error):
+                break
+        await asyncio.sleep(RETRY_SECONDS)
+    return False
+
+
+def _ticket(joined: NestedDone, key: bytes, lease: int) -> Ticket:
+    found = joined.results[0]
+    return Ticket(key, found.items[0].create_revision if isinstance(found, Ranged) else joined.revision, lease)
+
+
+async def _deletion(watch: EventSource) -> None:
+    while not any(event.type == "delete" for event in await watch.next()):
+        pass
+
+
+def _is_temporary(call: Call, error: RpcError) -> bool:
+    temporary = [errors.COMPACTED, errors.TOO_MANY_REQUESTS]
+    if not call.require_leader or call.has_leader():
+        temporary += [errors.NO_LEADER, errors.TIMED_OUT]
+    return (error.status, error.message) in temporary
+
+
+async def pause_or_raise(call: Call, error: RpcError | KVError) -> None:
+    """Return if the step can be repeated. A waiter keeps its place through an election, overload or compaction."""
+    if not _is_temporary(call, failed := errors.rpc_error(error)):
+        raise failed
+    await asyncio.sleep(RETRY_SECONDS)
+
+
+def unary(
+    handler: Callable[[Batcher, Call, Message], Awaitable[Message]], batcher: Batcher
+) -> Callable[[Call, Message], Awaitable[Message]]:
+    """etcd implements these services as a client of itself, which turns the status of these errors into UNKNOWN."""
+
+    async def run(call: Call, request: Message) -> Message:
+        try:
+            return await handler(batcher, call, request)
+        except RpcError as error:
+            if (error.status, error.message) in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
+                raise RpcError(Status.UNKNOWN, error.message) from None
+            raise
+
+    return run
 
 
 def methods(batcher: Batcher) -> list[Method]:

@@ -1,9 +1,9 @@
-"""Status, Alarm and the health checks. Alarms are computed on request, so they end with their cause."""
+"""MemberList, Status, Alarm and the health checks. Alarms are computed on request, so they end with their cause."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
@@ -17,18 +17,34 @@ from kvstore.service.protocol import TenantActions
 SERVER_VERSION = "3.5.21"  # Kubernetes sends watch progress requests from 3.5.13 on
 CLUSTER_VERSION = "3.5.0"
 
+ClientUrls = Callable[[], Awaitable[Mapping[str, Sequence[str]]]]
+"""By node name, the URLs of the listeners that select keyspaces as this one does. Clients fail over to them."""
+
 
 class Maintenance:
     def __init__(
-        self, directory: Directory, availability: Availability, tenants: TenantActions, disk_full: Callable[[], bool]
+        self,
+        directory: Directory,
+        availability: Availability,
+        tenants: TenantActions,
+        disk_full: Callable[[], bool],
+        client_urls: ClientUrls,
     ) -> None:
         self._directory = directory
         self._availability = availability
         self._tenants = tenants
         self._disk_full = disk_full
+        self._client_urls = client_urls
 
     def methods(self) -> list[Method]:
         return [
+            Method(
+                "/etcdserverpb.Cluster/MemberList",
+                ("cluster/member/list",),
+                pb.MemberListRequest,
+                self._members,
+                public=True,
+            ),
             Method("/etcdserverpb.Maintenance/Status", ("maintenance/status",), pb.StatusRequest, self._status),
             Method("/etcdserverpb.Maintenance/Alarm", ("maintenance/alarm",), pb.AlarmRequest, self._alarm),
             Method("/grpc.health.v1.Health/Check", (), pb.HealthCheckRequest, _check_health, public=True),
@@ -46,6 +62,14 @@ class Maintenance:
         if not self._directory.get(keyspace).has_leader():
             return "RAFT NO LEADER"
         return "" if await self._availability.can_read(keyspace) else "RANGE ERROR"
+
+    async def _members(self, call: Call, _: Message) -> Message:
+        """Needs no credentials, as in etcd: Patroni calls it before it authenticates."""
+        response = pb.MemberListResponse(header=call.header(0))
+        for name, urls in sorted((await self._client_urls()).items()):
+            # Some tools require a peer URL, but anonymous callers have no use for the real one.
+            response.members.add(ID=self._directory.member_id(name), name=name, peerURLs=urls, clientURLs=urls)
+        return response
 
     async def _status(self, call: Call, _: Message) -> Message:
         response = pb.StatusResponse(header=call.header(0), version=SERVER_VERSION, raftTerm=RAFT_TERM)
