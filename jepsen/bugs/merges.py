@@ -12,8 +12,8 @@ _BUSY = {"clients": 12, "rate": 120.0, "latency_seconds": (0.0075, 0.03)}
 _LOST_ANSWERS = (
     Edit(
         "kvstore.admin.merges:MergeAdmin.take_in",
-        'await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)',
-        'request = self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)\n'
+        "await self._node.at_leader(target, call)",
+        "request = self._node.at_leader(target, call)\n"
         "    asyncio.ensure_future(request).add_done_callback(lambda task: task.cancelled() or task.exception())\n"
         '    raise Unavailable("the answer was lost")',
     ),

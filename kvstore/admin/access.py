@@ -1,24 +1,19 @@
-"""The interface through which the operation modules use `NodeAdmin` without importing it, and their shared timeouts."""
+"""The interface through which the operation modules use `NodeAdmin` without importing it."""
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
-from kvstore.admin.meta_group import META_TIMEOUT_MS
+from kvstore.admin.rpc import Call, R
 from kvstore.meta.members import Records
 from kvstore.operations import Mutation, Result
 from kvstore.replica.replica import Replica
-
-CHANGE_SECONDS_MAX = 60.0  # a membership change
-META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # an operation on the meta leader, including its final attempt
 
 
 class NodeAccess(Protocol):
     """See `NodeAdmin` for each method."""
 
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = ...
-    ) -> dict[str, Any]: ...
+    async def at_leader(self, shard: int, call: Call[R], *, seconds: float | None = None) -> R: ...
     def leader_address(self, shard: int) -> str | None: ...
     def led(self, shard: int) -> Replica: ...
     def led_records(self) -> Records: ...

@@ -11,14 +11,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
-from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.calls import META_SECONDS_MAX
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.policy import PolicyAdmin
+from kvstore.admin.rpc import Call, R
 from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
@@ -45,13 +48,13 @@ class CredentialAdmin:
         self._node = node
         self._policy = policy
         self._keyspaces = keyspaces
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "add_credentials": self._add_here,
-            "revoke_credential": self._revoke_here,
-            "rotate_token": self._rotate_here,
-            "set_credential_expiry": self._set_expiry_here,
-            "import_limits": self._import_limits_here,
-        }
+        self.handlers = [
+            calls.add_credentials.handled_by(self._add_here),
+            calls.revoke_credential.handled_by(self._revoke_here),
+            calls.rotate_token.handled_by(self._rotate_here),
+            calls.set_credential_expiry.handled_by(self._set_expiry_here),
+            calls.import_limits.handled_by(self._import_limits_here),
+        ]
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -72,13 +75,13 @@ class CredentialAdmin:
             created_ms=now_ms,
             expires_ms=_time_after(now_ms, new.expires_seconds),
         )
-        if (await self._commit("add_credentials", entries=[entry]))["skipped"]:
+        if (await self._commit(calls.add_credentials(entries=[entry]))).skipped:
             raise Conflict(f"credential {new.name} already exists; rotate or revoke it")
         return {**self._describe(edits.from_entry(entry)), "token": token}
 
     async def revoke(self, name: str) -> dict[str, Any]:
         current = edits.find(await self._refresh(), name)
-        await self._commit("revoke_credential", name=name, created_ms=current.created_ms)
+        await self._commit(calls.revoke_credential(name=name, created_ms=current.created_ms))
         return {"name": name, "revoked": True}
 
     async def set_expiry(self, name: str, expires_seconds: int | None) -> dict[str, Any]:
@@ -88,7 +91,7 @@ class CredentialAdmin:
         self._require_expiry_support()
         expires_ms = _time_after(self._environment.clock.wall_ms(), expires_seconds)
         return await self._commit(
-            "set_credential_expiry", name=name, created_ms=current.created_ms, expires_ms=expires_ms
+            calls.set_credential_expiry(name=name, created_ms=current.created_ms, expires_ms=expires_ms)
         )
 
     async def rotate(
@@ -101,23 +104,22 @@ class CredentialAdmin:
         if not current.token_hash:
             raise Conflict(f"credential {name} has no token; issue a new client certificate instead")
         expired = 0 < current.expires_ms <= now_ms
-        expiry = {}  # omitted unless it changes: a 0.3 leader rejects the argument
+        expires_ms = None  # omitted unless it changes: a 0.3 leader rejects the argument
         if expires_seconds is not msgspec.UNSET:
             self._require_expiry_support()
-            expiry["expires_ms"] = _time_after(now_ms, expires_seconds)
+            expires_ms = _time_after(now_ms, expires_seconds)
         elif expired:
             raise Conflict(f"credential {name} has expired; rotate it with a new expiry (--expires)")
         token = _new_token()
         until_ms = 0 if expired else _time_after(now_ms, grace_seconds)
-        row = await self._commit(
-            "rotate_token",
+        call = calls.rotate_token(
             name=name,
             old=current.token_hash.hex(),
             new=hash_token(token).hex(),
-            grace_until_ms=min(until_ms, expiry.get("expires_ms", current.expires_ms) or until_ms),
-            **expiry,
+            grace_until_ms=min(until_ms, (current.expires_ms if expires_ms is None else expires_ms) or until_ms),
+            expires_ms=expires_ms,
         )
-        return {**row, "token": token}
+        return {**await self._commit(call), "token": token}
 
     async def export_policy(self) -> PolicyDocument:
         policy = await self._read()
@@ -136,9 +138,9 @@ class CredentialAdmin:
             return {"skipped": _skipped(merged, credentials)}
         skipped = []
         for chunk in _chunks(document.credentials):
-            skipped += (await self._commit("add_credentials", entries=chunk))["skipped"]
+            skipped += (await self._commit(calls.add_credentials(entries=chunk))).skipped
         for limits in _chunks(document.tenants):
-            await self._commit("import_limits", entries=limits)
+            await self._commit(calls.import_limits(entries=limits))
         return {"skipped": skipped}
 
     def _require_authentication(self) -> None:
@@ -157,10 +159,10 @@ class CredentialAdmin:
         """The leader's policy, which is empty until an upgrade from 0.2 has finished."""
         if not self._environment.cluster_version.allows(Feature.POLICY):
             # This node's view of the version may lag, and a backup must not silently omit credentials.
-            stored = {}
+            stored = calls.NewerPolicy()
             with contextlib.suppress(Invalid):  # a 0.2 node does not know the operation
-                stored = await self._node.at_leader(META_SHARD, "policy", {"known": 0}, seconds=META_SECONDS_MAX)
-            if "policy" not in stored:
+                stored = await self._node.at_leader(META_SHARD, calls.policy(known=0), seconds=META_SECONDS_MAX)
+            if stored.policy is None:
                 return Policy()
         return await self._refresh()
 
@@ -173,11 +175,10 @@ class CredentialAdmin:
                 return await self._policy.refresh(META_SECONDS_MAX)
             await asyncio.sleep(0.05)
 
-    async def _commit(self, operation: str, **arguments: Any) -> dict[str, Any]:
-        encoded = msgspec.to_builtins(arguments)
+    async def _commit(self, call: Call[R]) -> R:
         for _ in range(ATTEMPTS):
             try:
-                return await self._node.at_leader(META_SHARD, operation, encoded, seconds=META_SECONDS_MAX)
+                return await self._node.at_leader(META_SHARD, call)
             except (Timeout, Unavailable) as error:  # Unavailable also stands for a lost response
                 cause = error.message
         raise Timeout(f"{cause}; the change may have been applied")
@@ -201,14 +202,13 @@ class CredentialAdmin:
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
-    async def _add_here(self, *, entries: object) -> dict[str, Any]:
-        credentials = [edits.from_entry(one) for one in _decode(entries, list[CredentialEntry])]
+    async def _add_here(self, *, entries: list[CredentialEntry]) -> calls.Added:
+        credentials = [edits.from_entry(one) for one in entries]
         changed = await self._policy.change(lambda policy: edits.add(policy, credentials))
-        return {"skipped": _skipped(changed, credentials)}
+        return calls.Added(_skipped(changed, credentials))
 
-    async def _revoke_here(self, *, name: str, created_ms: int) -> dict[str, Any]:
+    async def _revoke_here(self, *, name: str, created_ms: int) -> None:
         await self._policy.change(lambda policy: edits.revoke(policy, name, created_ms))
-        return {}
 
     async def _set_expiry_here(self, *, name: str, created_ms: int, expires_ms: int) -> dict[str, Any]:
         _decode({"name": name, "expires_ms": expires_ms}, CredentialEntry)
@@ -229,10 +229,9 @@ class CredentialAdmin:
         )
         return self._describe(changed.credentials[name])
 
-    async def _import_limits_here(self, *, entries: object) -> dict[str, Any]:
-        limits, numbers = _decode(entries, list[TenantEntry]), await self._numbers()
-        await self._policy.change(lambda policy: edits.set_limits(policy, limits, numbers))
-        return {}
+    async def _import_limits_here(self, *, entries: list[TenantEntry]) -> None:
+        numbers = await self._numbers()
+        await self._policy.change(lambda policy: edits.set_limits(policy, entries, numbers))
 
 
 def _new_token() -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Invalid, NotFound, Unavailable
-from kvstore.base.limits import DEFRAG_SECONDS_MAX
 from kvstore.host.defrag import Defragmenter
 
 
@@ -17,7 +17,7 @@ class DefragAdmin:
         self._peers = peers
         self._members = members
         self.local: Defragmenter | None = None  # set by a node whose stores are files
-        self.operations = {"defrag": self._defragment_here}
+        self.handlers = [calls.defrag.handled_by(self._defragment_here)]
 
     async def defragment(self, name: str) -> dict[str, Any]:
         """Needs no quorum. Raises KVError."""
@@ -30,7 +30,7 @@ class DefragAdmin:
         if address is None:
             raise Unavailable(f"{name} is down")
         try:
-            return await self._peers.admin(address, "defrag", {"name": name}, seconds=DEFRAG_SECONDS_MAX)
+            return await self._peers.admin(address, calls.defrag(name=name))
         except Invalid as error:
             raise Invalid(f"{name} must run kvstore 0.3 or later to be defragmented: {error}") from None
 

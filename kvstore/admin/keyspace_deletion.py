@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.admin import meta_group
-from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls, meta_group
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.calls import META_SECONDS_MAX
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
@@ -48,11 +48,11 @@ class KeyspaceDeletion:
         self._router = router
         self._peers = peers
         self._policy = policy
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "resolve_keyspace": self._resolve_here,
-            "delete_keyspace": self._delete_here,
-            "deletions": self._deletions_here,
-        }
+        self.handlers = [
+            calls.resolve_keyspace.handled_by(self._resolve_here),
+            calls.delete_keyspace.handled_by(self._delete_here),
+            calls.deletions.handled_by(self._deletions_here),
+        ]
         policy.cache.listeners.append(self._on_policy)
         self._on_policy()
 
@@ -63,13 +63,13 @@ class KeyspaceDeletion:
         if name == DEFAULT_KEYSPACE_NAME:
             raise Invalid("the default keyspace cannot be deleted; to empty it, run kvctl delete-range --all")
         await self._policy.refresh(META_SECONDS_MAX)  # refuses until every member supports deletion
-        keyspace = await self._node.at_leader(META_SHARD, "resolve_keyspace", {"name": name}, seconds=META_SECONDS_MAX)
+        keyspace = await self._node.at_leader(META_SHARD, calls.resolve_keyspace(name=name))
         try:
-            await self._node.at_leader(META_SHARD, "delete_keyspace", keyspace, seconds=2 * META_SECONDS_MAX)
+            await self._node.at_leader(META_SHARD, calls.delete_keyspace(name=name, number=keyspace.number))
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the keyspace may have been deleted") from None
-        self._apply({keyspace["number"]})
-        return keyspace
+        self._apply({keyspace.number})
+        return {"name": name, "number": keyspace.number}
 
     def _on_policy(self) -> None:
         if self._policy.cache.current is not None:
@@ -88,7 +88,7 @@ class KeyspaceDeletion:
                 continue
             empty = [one.group for one in self._host.core.replicas.values() if one.state is None and is_leaderless(one)]
             if empty:
-                await self._query_peers(empty[:NAMED_MAX], QUERY_SECONDS)
+                await self._query_peers(empty[:NAMED_MAX])
 
     async def catch_up(self) -> None:
         """Before serving, ask other nodes for missed deletions. A shard whose majority was down would otherwise serve
@@ -97,26 +97,23 @@ class KeyspaceDeletion:
         if any(state.descriptor.keyspace > DEFAULT_KEYSPACE for state in states):
             await self._query_peers([], STARTUP_SECONDS)
 
-    async def _query_peers(self, groups: list[int], seconds: float) -> None:
+    async def _query_peers(self, groups: list[int], seconds: float | None = None) -> None:
         environment = self._host.environment
 
         async def query(address: str) -> None:
             with contextlib.suppress(KVError):
-                response = await self._peers.admin(address, "deletions", {"groups": groups}, seconds=seconds)
-                if response.get("cluster") == self._policy.cache.cluster:  # another cluster may have taken the address
-                    self._apply(set(response["keyspaces"]))
-                    self._host.purge.add_groups(response["groups"])
+                response = await self._peers.admin(address, calls.deletions(groups=groups), seconds=seconds)
+                if response.cluster == self._policy.cache.cluster:  # another cluster may have taken the address
+                    self._apply(set(response.keyspaces))
+                    self._host.purge.add_groups(response.groups)
 
         known = {*environment.config.join, *(place.address for place in environment.addresses.values())}
         others = sorted(known - {environment.config.advertise_address})
         await asyncio.gather(*map(query, environment.rng.sample(others, min(len(others), QUERIED_NODES_MAX))))
 
-    async def _deletions_here(self, *, groups: list[int]) -> dict[str, Any]:
-        return {
-            "cluster": self._policy.cache.cluster,
-            "keyspaces": sorted(self._router.keyspaces.deleted),
-            "groups": list(filter(self._host.purge.is_purged, groups)),
-        }
+    async def _deletions_here(self, *, groups: list[int]) -> calls.Deletions:
+        purged = list(filter(self._host.purge.is_purged, groups))
+        return calls.Deletions(self._policy.cache.cluster, sorted(self._router.keyspaces.deleted), purged)
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
@@ -126,17 +123,17 @@ class KeyspaceDeletion:
         assert state is not None
         return state
 
-    async def _resolve_here(self, *, name: str) -> dict[str, Any]:
+    async def _resolve_here(self, *, name: str) -> calls.Keyspace:
         for record in read_keyspaces(await self._current_meta()):
             if record.name == name:
-                return {"name": name, "number": record.number}
+                return calls.Keyspace(name, record.number)
         raise NotFound(f"there is no keyspace {name!r}")
 
-    async def _delete_here(self, *, name: str, number: int) -> dict[str, Any]:
+    async def _delete_here(self, *, name: str, number: int) -> None:
         meta = await self._current_meta()
         if number in read_deleted(meta):
             await self._policy.change(lambda policy: policy)  # the first attempt may not have notified the nodes
-            return {}
+            return
         if not any((record.name, record.number) == (name, number) for record in read_keyspaces(meta)):
             raise NotFound(f"there is no keyspace {name!r} with number {number}")
 
@@ -153,4 +150,3 @@ class KeyspaceDeletion:
         keys = (keyspace_key(name), setting_key(f"{FACTOR_PREFIX}{number}"))
         await self._policy.change(edit, [Delete(0, key) for key in keys])
         logger.info("deleted keyspace %s (number %d)", name, number)
-        return {}

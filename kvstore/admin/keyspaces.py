@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
 from kvstore.admin.keyspace_deletion import KeyspaceDeletion
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
@@ -47,8 +48,6 @@ from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
 
-FOUND_SECONDS_MAX = 5.0
-BROADCAST_SECONDS_MAX = 1.0
 LOOKUP_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
 
 
@@ -75,20 +74,19 @@ class KeyspaceAdmin:
         self._next_lookup = 0.0
         self._creating = asyncio.Lock()  # concurrent creations would fail on the counters' compare-and-set
         self.deletion = KeyspaceDeletion(host, node, router, peers, policy)
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "keyspaces": self._list_here,
-            "create_keyspace": self._create_here,
-            "found_shard": self._found_here,
-            "learn_keyspaces": self._learn_here,
-            **self.deletion.operations,
-        }
+        self.handlers = [
+            calls.keyspaces.handled_by(self._list_here),
+            calls.create_keyspace.handled_by(self._create_here),
+            calls.found_shard.handled_by(self._found_here),
+            calls.learn_keyspaces.handled_by(self._learn_here),
+            *self.deletion.handlers,
+        ]
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
     async def all(self) -> list[dict[str, Any]]:
         """Return the name, number and replication_factor of every keyspace."""
-        answer = await self._node.at_leader(META_SHARD, "keyspaces", {}, seconds=META_SECONDS_MAX)
-        rows: list[dict[str, Any]] = answer["keyspaces"]
+        rows = (await self._node.at_leader(META_SHARD, calls.keyspaces())).keyspaces
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
 
@@ -99,11 +97,10 @@ class KeyspaceAdmin:
 
         `settings` may have kind, history_seconds, history_bytes and long_keys.
         """
-        arguments: dict[str, Any] = {"name": name, "factor": factor}
         if settings:  # an older meta leader does not know the argument
             self._require(Feature.HISTORY)
-            arguments["settings"] = dict(settings)
-        answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
+        call = calls.create_keyspace(name=name, factor=factor, settings=dict(settings) if settings else None)
+        answer = await self._node.at_leader(META_SHARD, call)
         self._keyspaces.learn({name: answer["number"]})
         return answer
 
@@ -160,7 +157,7 @@ class KeyspaceAdmin:
             raise NotLeader("the meta leader is still applying its log")
         return replica.state
 
-    async def _list_here(self) -> dict[str, Any]:
+    async def _list_here(self) -> calls.Keyspaces:
         desired = self._placement_service().desired()
         numbers = numbers_of(read_keyspaces(self._meta()))
         default = desired.thresholds.replication_factor
@@ -168,7 +165,7 @@ class KeyspaceAdmin:
             {"name": name, "number": number, "replication_factor": desired.factors.get(number, default)}
             for name, number in sorted(numbers.items())
         ]
-        return {"keyspaces": rows}
+        return calls.Keyspaces(rows)
 
     async def _create_here(
         self, *, name: str, factor: int | None, settings: dict[str, int | str] | None = None
@@ -186,7 +183,7 @@ class KeyspaceAdmin:
                     raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
                 self._require(Feature.KEYSPACES)
                 known = await self._write(state, name, factor, tenant)
-        (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
+        (row,) = [row for row in (await self._list_here()).keyspaces if row["name"] == name]
         if factor not in (None, row["replication_factor"]):
             text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
             raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
@@ -252,18 +249,18 @@ class KeyspaceAdmin:
         return done + await self._bootstrap_on(first, record)
 
     async def _bootstrap_on(self, node: str, record: KeyspaceRecord) -> bool:
-        arguments: dict[str, Any] = {"record": encode_keyspace(record).hex()}
+        encoded = encode_keyspace(record).hex()
         try:
             policy = read_policy(self._meta())
-            if record.number in policy.tenants:  # never true while the cluster has nodes that lack the argument
-                arguments["policy"] = policy.version
+            # Always 0 while the cluster has nodes that lack the argument.
+            version = policy.version if record.number in policy.tenants else 0
             if node == self._host.environment.node:
-                await self._found_here(**arguments)
+                await self._found_here(record=encoded, policy=version)
                 return True
             place = self._host.environment.address_of(node)
             if place is None:
                 return False
-            await self._peers.admin(place.address, "found_shard", arguments, seconds=FOUND_SECONDS_MAX)
+            await self._peers.admin(place.address, calls.found_shard(record=encoded, policy=version))
         except KVError as error:
             logger.info("keyspace %s: cannot bootstrap the replica on %s: %s", record.name, node[:8], error.message)
             return False
@@ -274,22 +271,18 @@ class KeyspaceAdmin:
         its next report."""
         own = self._host.environment.node
         addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
-        arguments = {"numbers": {record.name: record.number}}
-        calls = [
-            self._peers.admin(address, "learn_keyspaces", arguments, seconds=BROADCAST_SECONDS_MAX)
-            for address in addresses
-        ]
-        for error in await asyncio.gather(*calls, return_exceptions=True):
+        call = calls.learn_keyspaces(numbers={record.name: record.number})
+        requests = [self._peers.admin(address, call) for address in addresses]
+        for error in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(error, Exception) and not isinstance(error, KVError):
                 raise error
 
-    async def _learn_here(self, *, numbers: dict[str, int]) -> dict[str, Any]:
+    async def _learn_here(self, *, numbers: dict[str, int]) -> None:
         self._keyspaces.learn(numbers)
-        return {}
 
     # -- on a founder ------------------------------------------------------------------------------------------------
 
-    async def _found_here(self, *, record: str, policy: int = 0) -> dict[str, Any]:
+    async def _found_here(self, *, record: str, policy: int = 0) -> None:
         try:
             known = msgspec.msgpack.decode(bytes.fromhex(record), type=KeyspaceRecord)
         except (ValueError, msgspec.MsgspecError) as error:
@@ -299,4 +292,3 @@ class KeyspaceAdmin:
         self._keyspaces.learn({known.name: known.number})
         await self._founding.found(known)
         self._founding.campaign(known)
-        return {}

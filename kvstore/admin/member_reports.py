@@ -12,10 +12,10 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Invalid, NotFound, Overloaded, Unavailable
 
-REPLY_SECONDS_MAX = 5.0
 RELAYED_MAX = 256  # requests in flight; each holds a connection to a peer
 
 
@@ -33,7 +33,7 @@ class MemberReports:
         self._members = members
         self._local = local
         self._relayed = 0
-        self.operations = {"member_report": self._report_here}
+        self.handlers = [calls.member_report.handled_by(self._report_here)]
 
     async def fetch(self, name: str, path: str) -> Any:
         """Needs no quorum. Raises Unavailable if the member does not answer, and Invalid if it is too old."""
@@ -47,8 +47,7 @@ class MemberReports:
         address = min(members, key=lambda member: member["state"] in ("dead", "left"))["address"]
         self._relayed += 1
         try:
-            arguments = {"name": name, "path": path}
-            return (await self._peers.admin(address, "member_report", arguments, seconds=REPLY_SECONDS_MAX))["report"]
+            return (await self._peers.admin(address, calls.member_report(name=name, path=path))).report
         except Invalid:
             return await self._fetch_from_older(name, address, path)
         except Unavailable as error:
@@ -59,7 +58,9 @@ class MemberReports:
     async def _fetch_from_older(self, name: str, address: str, path: str) -> Any:
         """Nodes before 0.4 have only the public routes, which answer if authentication is off."""
         try:
-            status, data = await self._peers.send(address, "GET", path, b"", headers={}, seconds=REPLY_SECONDS_MAX)
+            status, data = await self._peers.send(
+                address, "GET", path, b"", headers={}, seconds=calls.member_report.seconds
+            )
             if status != 200:
                 raise Invalid(f"{name} is older than 0.4 and must be asked directly (HTTP {status})")
             report = data.decode() if path == "/metrics" else msgspec.json.decode(data)
@@ -69,9 +70,9 @@ class MemberReports:
             raise Unavailable(f"the address of {name} now belongs to another node")
         return report
 
-    async def _report_here(self, *, name: str, path: str) -> dict[str, Any]:
+    async def _report_here(self, *, name: str, path: str) -> calls.MemberReport:
         if name != self._name:
             raise Unavailable(f"the address of {name} now belongs to {self._name}")
         if path not in self._local:
             raise Invalid(f"there is no report {path!r}")
-        return {"report": self._local[path]()}
+        return calls.MemberReport(self._local[path]())

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict
 from typing import Any
 
+import msgspec
+
 from kvstore import __version__
-from kvstore.admin import meta_group
-from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls, meta_group
+from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import (
@@ -69,11 +70,11 @@ class MembershipAdmin:
         self._quiet = QuietLog(logger)
         self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
         self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "admit": self.join,  # sent by a joining node to any member
-            "join": self._join_here,
-            "remove_node": self._remove_node_here,
-        }
+        self.handlers = [
+            calls.admit.handled_by(self._admit),
+            calls.join.handled_by(self._join_here),
+            calls.remove_node.handled_by(self._remove_node_here),
+        ]
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -102,14 +103,15 @@ class MembershipAdmin:
         raise self._router.keyspaces.absent(f"there is no member {node}")
 
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]:
-        arguments = {"name": name, "node_id": node_id, "address": address, "labels": labels}
-        return await self._node.at_leader(META_SHARD, "join", arguments, seconds=META_SECONDS_MAX)
+        return msgspec.structs.asdict(await self._admit(name=name, node_id=node_id, address=address, labels=labels))
+
+    async def _admit(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> calls.Admitted:
+        call = calls.join(name=name, node_id=node_id, address=address, labels=labels)
+        return await self._node.at_leader(META_SHARD, call)
 
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """Remove a member permanently. `node_id` guards against the name having passed to another node."""
-        # An older leader refuses arguments that it does not know.
-        arguments = {"name": name} if node_id is None else {"name": name, "node_id": node_id}
-        return await self._node.at_leader(META_SHARD, "remove_node", arguments, seconds=META_SECONDS_MAX)
+        return await self._node.at_leader(META_SHARD, calls.remove_node(name=name, node_id=node_id))
 
     def _member_rows(self, records: Records | None) -> list[MemberStatus]:
         return census(records, self._gossip.members(), self._gossip.now())
@@ -123,7 +125,7 @@ class MembershipAdmin:
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
-    async def _join_here(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]:
+    async def _join_here(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> calls.Admitted:
         await self.bind_founders()
         records = await self._current_records()
         if node_id in records.removed:
@@ -150,7 +152,7 @@ class MembershipAdmin:
         if known is None or known.record != record:
             revision = known.revision if known else 0
             await self._node.write_meta(Cas(0, member_key(name), encode_member(record), revision))
-        return {"cluster": self._cluster, "name": name}
+        return calls.Admitted(self._cluster, name)
 
     def _refused_join(self, who: str, text: str) -> DuplicateName:
         """Log the refusal here too: the cluster's administrator may not see the joining node's log."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 import msgspec
 
+from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.base.errors import Conflict, Invalid, NotLeader, Unavailable
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
@@ -26,9 +26,6 @@ from kvstore.state.shard_meta import Merging
 
 logger = logging.getLogger(__name__)
 
-MERGE_SECONDS_MAX = 20.0
-TARGET_SECONDS_MAX = 3.0
-TAKE_IN_SECONDS_MAX = 3.0
 POLL_SECONDS = 0.1
 REMEMBERED_MAX = 16_000
 """Limit on the sessions plus stored results of a shard that is to be merged. Combining two tables of this size
@@ -47,12 +44,12 @@ class MergeAdmin:
         self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
         self._freezing: set[int] = set()  # sources whose task starts once they are frozen
         host.on_frozen = self._resume_frozen
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "merge": self._merge_here,
-            "merge_target": self._target_here,
-            "take_in": self._take_in_here,
-            "bar_merge": self._bar_here,
-        }
+        self.handlers = [
+            calls.merge.handled_by(self._merge_here),
+            calls.merge_target.handled_by(self._target_here),
+            calls.take_in.handled_by(self._take_in_here),
+            calls.bar_merge.handled_by(self._bar_here),
+        ]
 
     # -- from any node -------------------------------------------------------------------------------------------
 
@@ -61,13 +58,8 @@ class MergeAdmin:
 
         Returns as soon as the routes show the merge, because the source's leader may never get to reply.
         """
-        arguments = {
-            "shard": source.id,
-            "version": source.version,
-            "target": target.id,
-            "target_version": target.version,
-        }
-        request = asyncio.ensure_future(self._node.at_leader(source.id, "merge", arguments, seconds=MERGE_SECONDS_MAX))
+        call = calls.merge(shard=source.id, version=source.version, target=target.id, target_version=target.version)
+        request = asyncio.ensure_future(self._node.at_leader(source.id, call))
         try:
             while not request.done() and not self._is_merged(target, source):
                 await asyncio.wait((request,), timeout=POLL_SECONDS)
@@ -92,8 +84,7 @@ class MergeAdmin:
             return await self._await_result(self._start(shard), shard, target)
         self._freezing.add(shard)
         try:
-            found = await self._node.at_leader(target, "merge_target", {"shard": target}, seconds=TARGET_SECONDS_MAX)
-            left = msgspec.convert(found["descriptor"], ShardDescriptor)
+            left = (await self._node.at_leader(target, calls.merge_target(shard=target))).descriptor
             right = self._descriptor(shard)
             _check(left, right, version=version, target_version=target_version)
             merge = self._merge_of(shard)
@@ -156,34 +147,29 @@ class MergeAdmin:
     # -- requests to the target's leader -----------------------------------------------------------------------------
 
     async def take_in(self, target: int, commit: CommitMerge) -> None:
-        arguments = {"shard": target, "commit": _encode(commit).hex()}
-        await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)
+        call = calls.take_in(shard=target, commit=_encode(commit).hex())
+        await self._node.at_leader(target, call)
 
     async def bar(self, merging: Merging, source: ShardDescriptor) -> bool:
         start = merging.target_start[KEYSPACE_PREFIX_BYTES:]
         routes = self._host.environment.find_routes(source.keyspace, [start])
         if not routes:
             raise Unavailable(f"no known shard contains the start key of shard {merging.target}")
-        arguments = {
-            "shard": routes[0].id,
-            "merging": _encode(merging).hex(),
-            "source": _encode(source).hex(),
-        }
-        done = await self._node.at_leader(routes[0].id, "bar_merge", arguments, seconds=TAKE_IN_SECONDS_MAX)
-        return bool(done["taken_in"])
+        call = calls.bar_merge(shard=routes[0].id, merging=_encode(merging).hex(), source=_encode(source).hex())
+        return (await self._node.at_leader(routes[0].id, call)).taken_in
 
-    async def _target_here(self, *, shard: int) -> dict[str, Any]:
-        return {"descriptor": msgspec.to_builtins(self._descriptor(shard))}
+    async def _target_here(self, *, shard: int) -> calls.MergeTarget:
+        return calls.MergeTarget(self._descriptor(shard))
 
     async def _take_in_here(self, *, shard: int, commit: str) -> dict[str, Any]:
         command = _decode(commit, CommitMerge)
         await shard_merge.step(self._host, self._node.led(shard), command)
         return {"shard": shard, "absorbed": command.source.id}
 
-    async def _bar_here(self, *, shard: int, merging: str, source: str) -> dict[str, Any]:
+    async def _bar_here(self, *, shard: int, merging: str, source: str) -> calls.Barred:
         replica = self._node.led(shard)
         merged = await shard_merge.bar(self._host, replica, _decode(merging, Merging), _decode(source, ShardDescriptor))
-        return {"taken_in": merged}
+        return calls.Barred(merged)
 
     async def close(self) -> None:
         """Cancel the running merges; the next leaders resume them."""

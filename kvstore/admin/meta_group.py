@@ -9,13 +9,12 @@ from __future__ import annotations
 import msgspec
 
 from kvstore import operations as ops
+from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.base.errors import NotLeader, Timeout, Unavailable
 from kvstore.operations import Failure, Mismatch, Mutation, Result
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
-
-META_TIMEOUT_MS = 5_000
 
 
 async def catch_up(router: ShardRouter, replica: Replica) -> None:

@@ -9,14 +9,14 @@ Invariant: the receiver does not forward the operation again (except "admit", on
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
 
 from prometheus_client import generate_latest
 
-from kvstore.admin import meta_group
-from kvstore.admin.access import CHANGE_SECONDS_MAX
+from kvstore.admin import calls, meta_group
+from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.defrag import DefragAdmin
@@ -24,20 +24,19 @@ from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.member_reports import MemberReports
 from kvstore.admin.membership import MembershipAdmin
 from kvstore.admin.merges import MergeAdmin
-from kvstore.admin.meta_group import META_TIMEOUT_MS
 from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.renewal_backlog import RenewalBacklog
 from kvstore.admin.retention import Retention
+from kvstore.admin.rpc import Call, Dispatcher, R
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenants import TenantAdmin
 from kvstore.base.errors import (
     DamagedRecord,
-    Invalid,
     KVError,
     NotLeader,
     Timeout,
@@ -55,12 +54,6 @@ from kvstore.placement.coordinator import Coordinator
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
-
-_WITHOUT_EFFECT = frozenset(
-    ("census", "drain_progress", "keyspaces", "merge_target", "new_shard_id", "operators", "policy",
-     "resolve_keyspace", "settings")
-)  # fmt: skip
-"""Operations that change nothing that a caller can observe, so a lost response is a definite failure."""
 
 
 class NodeAdmin:
@@ -95,7 +88,6 @@ class NodeAdmin:
         )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
-        self.extra_operations: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {}  # of higher layers
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
@@ -155,44 +147,46 @@ class NodeAdmin:
         return TenantAdmin(self._environment, self, self.policy, reports, self._router.keyspaces.numbers)
 
     @cached_property
-    def _operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
-        return {
-            **self._membership.operations,
-            **self._shards.operations,
-            **self.placement.operations,
-            **self.policy.operations,
-            **self.retention.operations,
-            **self.renewal_backlog.operations,
-            **self.defrag.operations,
-            **self._reports.operations,
-            **self.credentials.operations,
-            **self.tenants.operations,
-            **self.merges.operations,
-            **self.consistency.operations,
-            **self.keyspaces.operations,
-            **self.observation.operations,
-        }
+    def dispatcher(self) -> Dispatcher:
+        """Higher layers add their own handlers."""
+        handlers = [
+            calls.records.handled_by(self._records_here),
+            *self._membership.handlers,
+            *self._shards.handlers,
+            *self.placement.handlers,
+            *self.policy.handlers,
+            *self.retention.handlers,
+            *self.renewal_backlog.handlers,
+            *self.defrag.handlers,
+            *self._reports.handlers,
+            *self.credentials.handlers,
+            *self.tenants.handlers,
+            *self.merges.handlers,
+            *self.consistency.handlers,
+            *self.keyspaces.handlers,
+            *self.observation.handlers,
+        ]
+        return Dispatcher(handlers)
 
     # -- routing -----------------------------------------------------------------------------------------------------
 
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = CHANGE_SECONDS_MAX
-    ) -> dict[str, Any]:
-        """Run the operation on the shard's leader, following leader changes for a bounded time.
+    async def at_leader(self, shard: int, call: Call[R], *, seconds: float | None = None) -> R:
+        """Run the call on the shard's leader, following leader changes. `seconds` overrides its time limit.
 
         Invariant: once an attempt may have taken effect, no error is definite. The effect itself may cause the error.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
+        seconds = call.operation.seconds if seconds is None else seconds
         why, unknown = "", False
         while (left := began + seconds - loop.time()) > 0:
             try:
                 if self._host.leads(shard):
-                    return await self.perform(operation, arguments)
+                    return call.decode_reply(await self.perform(call.operation.name, call.arguments))
                 leader = self.leader_address(shard)
                 if leader is None:
                     raise Unavailable(f"no leader of shard {shard} is known")
-                return await self._peers.admin(leader, operation, arguments, seconds=left)
+                return await self._peers.admin(leader, call, seconds=left)
             except KVError as error:
                 if not isinstance(error, NotLeader | Unavailable):
                     if unknown and error.definite:
@@ -200,7 +194,7 @@ class NodeAdmin:
                         error.message += "; an earlier attempt may have taken effect"
                     raise
                 why = error.message
-                unknown |= not error.definite and operation not in _WITHOUT_EFFECT
+                unknown |= not error.definite and call.operation.effect
                 if loop.time() > began + META_TIMEOUT_MS / 1_000:
                     break
             await asyncio.sleep(self._environment.rng.uniform(0.05, 0.15))
@@ -208,18 +202,8 @@ class NodeAdmin:
 
     async def perform(self, operation: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Run the operation on this node, or raise NotLeader. Requests from peers enter here."""
-        if operation == "records":
-            records = self.local_records()
-            if records is None:
-                raise NotLeader("this node does not have the members' records")
-            return {"records": encode_records(records)}
-        action = self._operations.get(operation) or self.extra_operations.get(operation)
-        if action is None:
-            raise Invalid(f"there is no operation {operation!r}")
         try:
-            return await action(**arguments)
-        except TypeError as error:
-            raise Invalid(f"wrong arguments for {operation}: {error}") from None
+            return await self.dispatcher.perform(operation, arguments)
         except TimeoutError:
             raise Timeout(f"{operation} timed out; it may still complete") from None
         except DamagedRecord as error:
@@ -244,6 +228,12 @@ class NodeAdmin:
     def local_records(self) -> Records | None:
         """The records in the local meta replica, or None if there is no usable one."""
         return self.coordinator.records() if self.coordinator is not None else None
+
+    async def _records_here(self) -> calls.MemberRecords:
+        records = self.local_records()
+        if records is None:
+            raise NotLeader("this node does not have the members' records")
+        return calls.MemberRecords(encode_records(records))
 
     def led(self, shard: int) -> Replica:
         return self._host.led(shard)

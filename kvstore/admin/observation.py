@@ -4,7 +4,7 @@ Stats and the summary are computed only on request (api/dashboard/events). The e
 the changed routes and the member list.
 
 Invariant: no decision depends on this data; whatever cannot be fetched is reported as absent.
-Invariant: a slow node is not absent. Its last answer stands in until it refuses, or is silent for SILENT_SECONDS_MAX.
+Invariant: a slow node is not absent. Its last answer stands in until it refuses, or the request times out.
 Invariant: a node's `reads` and `writes` counters never decrease while its `boot` is unchanged.
 Called by: admin/node_admin (peer requests), api (through service.protocol.Admin), node (run).
 """
@@ -12,12 +12,13 @@ Called by: admin/node_admin (peer requests), api (through service.protocol.Admin
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from kvstore import __version__
+from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.health import Health
@@ -36,8 +37,7 @@ from kvstore.router.router import ShardRouter
 LOOK_SECONDS = 1.0
 PULSES_MAX = 128  # nodes queried at once
 LISTED_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
-REPLY_SECONDS_MAX = 0.5  # how long an update waits for a peer
-SILENT_SECONDS_MAX = 5.0  # how long the request itself waits
+REPLY_SECONDS_MAX = 0.5  # how long an update waits for a peer; the request itself waits longer
 LEADER_SECONDS_MAX = 0.2  # spent following a change of the meta leader
 
 
@@ -96,10 +96,10 @@ class Observation:
         self._tally = Tally()
         self._event_log = EventLog()
         self._version = 0  # routes version of the last sample
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "pulse": self._pulse_here,
-            "census": self._census_here,
-        }
+        self.handlers = [
+            calls.pulse.handled_by(self._pulse_here),
+            calls.census.handled_by(self._census_here),
+        ]
 
     async def run(self) -> None:
         """Update the event log and the health counts until cancelled."""
@@ -143,8 +143,8 @@ class Observation:
         """Waits long for a slow leader, but not for the election of a missing one."""
         if not self._host.leads(META_SHARD) and (address := self._node.leader_address(META_SHARD)):
             with suppress(NotLeader):
-                return await self._peers.admin(address, "census", {}, seconds=SILENT_SECONDS_MAX)
-        return await self._node.at_leader(META_SHARD, "census", {}, seconds=LEADER_SECONDS_MAX)
+                return await self._peers.admin(address, calls.census())
+        return await self._node.at_leader(META_SHARD, calls.census(), seconds=LEADER_SECONDS_MAX)
 
     async def pulses(self) -> dict[str, dict[str, Any] | None]:
         own = self._environment.node
@@ -170,7 +170,7 @@ class Observation:
     async def _fetch_stats(self, address: str) -> dict[str, Any]:
         clock = self._environment.clock
         began_ms = clock.wall_ms()
-        pulse = await self._peers.admin(address, "pulse", {}, seconds=SILENT_SECONDS_MAX)
+        pulse = await self._peers.admin(address, calls.pulse())
         ended_ms = clock.wall_ms()
         if ended_ms - began_ms > REPLY_SECONDS_MAX * 1_000:  # the delay would pass for a clock offset
             return pulse | {"clock_ms": None, "slow": True}

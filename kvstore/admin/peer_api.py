@@ -19,6 +19,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from kvstore.admin import calls
+from kvstore.admin.rpc import Call, R
 from kvstore.base.clock import Clock
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.errors import ERRORS, Code, Invalid, KVError, Unauthenticated, Unavailable
@@ -32,7 +34,6 @@ AUTH_HEADER = "X-Kvstore-Auth"
 LENGTH_AUTH_HEADER = "X-Kvstore-Length-Auth"
 AUTH_AGE_MS_MAX = 30_000
 CONNECT_SECONDS = 1.0  # for TCP and TLS, besides a request's own limit: a short limit must not keep a slow link closed
-JOIN_SECONDS = 7.0  # the receiver may spend several seconds following a leader change
 
 
 _SIGNATURE = re.compile(r"([0-9]{1,15})\.[0-9a-f]{64}")
@@ -111,25 +112,23 @@ class PeerClient:
             raise Unavailable(f"malformed reply from {address}: {error}") from None
 
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
-        body = {"name": name, "node_id": node_id, "address": own_address, "labels": dict(labels)}
-        answer = await self.admin(address, "admit", body, seconds=JOIN_SECONDS)
-        cluster = answer.get("cluster")
-        if not isinstance(cluster, str) or not cluster:
+        call = calls.admit(name=name, node_id=node_id, address=own_address, labels=dict(labels))
+        cluster = (await self.admin(address, call)).cluster
+        if not cluster:
             raise Unavailable(f"the reply from {address} has no cluster id")
         return cluster
 
-    async def admin(
-        self, address: str, operation: str, arguments: Mapping[str, Any], *, seconds: float
-    ) -> dict[str, Any]:
-        """Run `operation` on the node at `address`, which must be responsible for it."""
-        body = msgspec.json.encode({"operation": operation, "arguments": arguments})
-        return await self._request(address, "POST", ADMIN_PATH, body, seconds=seconds)
+    async def admin(self, address: str, call: Call[R], *, seconds: float | None = None) -> R:
+        """Run the call on the node at `address`, which must be responsible for it. `seconds` overrides its limit."""
+        body = msgspec.json.encode({"operation": call.operation.name, "arguments": call.arguments})
+        seconds = call.operation.seconds if seconds is None else seconds
+        return call.decode_reply(await self._request(address, "POST", ADMIN_PATH, body, seconds=seconds))
 
     async def records(self, address: str) -> Records:
         """Fetch the member records from a node that has a meta replica."""
-        answer = await self.admin(address, "records", {}, seconds=ASK_SECONDS)
+        answer = await self.admin(address, calls.records())
         try:
-            return msgspec.msgpack.decode(base64.b64decode(str(answer.get("records"))), type=Records)
+            return msgspec.msgpack.decode(base64.b64decode(answer.records), type=Records)
         except (ValueError, msgspec.DecodeError) as error:
             raise Unavailable(f"malformed reply from {address}: {error}") from None
 

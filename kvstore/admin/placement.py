@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
 
-from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.calls import CHANGE_SECONDS_MAX, META_SECONDS_MAX
 from kvstore.admin.keyspaces import KeyspaceAdmin
+from kvstore.admin.rpc import Call, R
 from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
@@ -42,6 +45,8 @@ from kvstore.placement.service import PlacementService
 CATCH_UP_SECONDS_MAX = 5.0  # per request: the operator may be cancelled while a snapshot is still being sent
 SETTINGS_MAX = 100  # per request
 
+_Running = TypeVar("_Running", bound=calls.Running)
+
 
 class PlacementAccess(NodeAccess, Protocol):
     """The part of `NodeAdmin` that this module uses."""
@@ -65,22 +70,22 @@ class PlacementAdmin:
     def __init__(self, host: HostDriver, node: PlacementAccess) -> None:
         self._host = host
         self._node = node
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "report": self._report_here,
-            "operators": self._operators_here,
-            "cancel_operator": self._cancel_here,
-            "scatter": self._scatter_here,
-            "take_off": self._take_off_here,
-            "merge_apart": self._merge_apart_here,
-            "drain": self._drain_here,
-            "undrain": self._undrain_here,
-            "drain_progress": self._progress_here,
-            "settings": self._settings_here,
-            "set_settings": self._set_settings_here,
-            "add_learner": self._add_learner_here,
-            "promote": self._promote_here,
-            "remove": self._remove_here,
-        }
+        self.handlers = [
+            calls.report.handled_by(self._report_here),
+            calls.operators.handled_by(self._operators_here),
+            calls.cancel_operator.handled_by(self._cancel_here),
+            calls.scatter.handled_by(self._scatter_here),
+            calls.take_off.handled_by(self._take_off_here),
+            calls.merge_apart.handled_by(self._merge_apart_here),
+            calls.drain.handled_by(self._drain_here),
+            calls.undrain.handled_by(self._undrain_here),
+            calls.drain_progress.handled_by(self._progress_here),
+            calls.settings.handled_by(self._settings_here),
+            calls.set_settings.handled_by(self._set_settings_here),
+            calls.add_learner.handled_by(self._add_learner_here),
+            calls.promote.handled_by(self._promote_here),
+            calls.remove.handled_by(self._remove_here),
+        ]
         self.large_groups = LargeGroups(host.core.replicas)
         host.environment.metrics.add_gauge("kvstore_key_group_bytes", self.large_groups.sizes)
 
@@ -88,15 +93,14 @@ class PlacementAdmin:
 
     async def operators(self) -> list[dict[str, Any]]:
         """Return running and recently finished operators, newest first."""
-        operators: list[dict[str, Any]] = (await self._at_driver("operators"))["operators"]
-        return operators
+        return (await self._at_driver(calls.operators())).operators
 
     async def cancel_operator(self, operator: int) -> dict[str, Any]:
-        return await self._at_driver("cancel_operator", operator=operator)
+        return await self._at_driver(calls.cancel_operator(operator=operator))
 
     async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
         """Spread these shards, or a keyspace's, over all nodes. Returns the shards and their running operators."""
-        return await self._at_driver("scatter", shards=list(shards), keyspace=keyspace)
+        return await self._at_driver(calls.scatter(shards=list(shards), keyspace=keyspace))
 
     async def take_off(self, shard: int, node: str) -> tuple[bool, int | None]:
         """Move the replica to another node if possible, and wait for the move. Raises Unavailable.
@@ -105,97 +109,90 @@ class PlacementAdmin:
         known, is the membership epoch on which that decision was based.
         """
         try:
-            answer = await self._await_operator("take_off", shard=shard, node=node)
+            begun, answer = await self._await_operator(
+                shard, lambda operator: calls.take_off(shard=shard, node=node, operator=operator)
+            )
         except Invalid:
             if self._host.environment.cluster_version.at_least("0.2.0"):
                 raise
             return False, None  # older drivers lack this operation
-        return answer["begun"], answer.get("conf")
+        return begun, answer.conf
 
     async def merge_apart(self, source: int, target: int) -> None:
         """Move the source's replicas to the target's nodes, then merge the shards. Raises Unavailable."""
-        await self._await_operator("merge_apart", shard=source, target=target)
+        await self._await_operator(
+            source, lambda operator: calls.merge_apart(shard=source, target=target, operator=operator)
+        )
 
-    async def _await_operator(self, request: str, **arguments: Any) -> dict[str, Any]:
+    async def _await_operator(self, shard: int, request: Callable[[int], Call[_Running]]) -> tuple[bool, _Running]:
         """Request an operator and poll until it finishes. Raises Unavailable.
 
-        Returns the last reply, plus `begun`: whether an operator was started.
+        Returns whether an operator was started, and the last reply.
         """
         loop, operator = asyncio.get_running_loop(), 0
         until = loop.time() + CHANGE_SECONDS_MAX - META_SECONDS_MAX
         while True:
             try:
-                answer = await self._at_driver(request, **arguments, operator=operator)
+                answer = await self._at_driver(request(operator))
             except Unavailable as error:
                 error.definite &= not operator  # a started operator may still finish
                 raise
-            if not answer["operator"]:
-                return answer | {"begun": operator > 0}
-            operator = answer["operator"]
+            if not answer.operator:
+                return operator > 0, answer
+            operator = answer.operator
             if loop.time() > until:
                 raise Unavailable(
-                    f"operator {operator} is still moving shard {arguments['shard']}: see kvctl operators",
-                    definite=False,
+                    f"operator {operator} is still moving shard {shard}: see kvctl operators", definite=False
                 )
             await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
 
     async def drain(self, name: str) -> dict[str, Any]:
         """Start moving all leaders and replicas off the node, and return the progress."""
-        await self._at_driver("drain", name=name)
+        await self._at_driver(calls.drain(name=name))
         try:
             return await self.drain_progress(name)
         except Unavailable as error:
             raise Unavailable(f"the drain has started, but {error.message}", definite=False) from None
 
     async def undrain(self, name: str) -> dict[str, Any]:
-        return await self._at_driver("undrain", name=name)
+        return await self._at_driver(calls.undrain(name=name))
 
     async def drain_progress(self, name: str) -> dict[str, Any]:
-        return await self._at_driver("drain_progress", name=name)
+        return await self._at_driver(calls.drain_progress(name=name))
 
     async def settings(self) -> dict[str, Any]:
-        return await self._at_driver("settings")
+        return await self._at_driver(calls.settings())
 
     async def set_settings(self, changes: Mapping[str, Any]) -> dict[str, Any]:
         """Apply the changes atomically. None resets a setting to its default."""
-        return await self._at_driver("set_settings", changes=dict(changes))
+        return await self._at_driver(calls.set_settings(changes=dict(changes)))
 
     async def send_report(self, report: str) -> Answer:
         known = self._node.known_keyspaces
-        arguments: dict[str, Any] = {"report": report}
-        if self._host.environment.cluster_version.allows(Feature.KEYSPACES):
-            # An older leader would refuse the argument.
-            arguments["keyspaces"] = known.count()
+        counted = self._host.environment.cluster_version.allows(Feature.KEYSPACES)  # an older leader would refuse it
         try:
-            answer = await self._at_driver("report", **arguments)
+            answer = await self._at_driver(calls.report(report=report, keyspaces=known.count() if counted else 0))
         except KVError:
-            if "keyspaces" in arguments:
+            if counted:
                 known.certain = False  # the others may be creating keyspaces without this node
             raise
-        known.learn(answer.get("keyspaces") or {}, certain="keyspaces" in answer)
-        gone = tuple((int(shard), int(replica_id)) for shard, replica_id in answer.get("gone", ()))
-        rate = int(answer.get("snapshot_bytes_per_second", 0))
-        return Answer(bool(answer.get("full")), gone, str(answer.get("version", "")), rate)
+        known.learn(answer.keyspaces or {}, certain=answer.keyspaces is not None)
+        return Answer(answer.full, answer.gone, answer.version, answer.snapshot_bytes_per_second)
 
-    async def _at_driver(self, operation: str, **arguments: Any) -> dict[str, Any]:
-        return await self._node.at_leader(META_SHARD, operation, arguments, seconds=META_SECONDS_MAX)
+    async def _at_driver(self, call: Call[R]) -> R:
+        return await self._node.at_leader(META_SHARD, call)
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
-    async def _report_here(self, *, report: str, keyspaces: int = 0) -> dict[str, Any]:
+    async def _report_here(self, *, report: str, keyspaces: int = 0) -> calls.Reported:
         """`keyspaces`: how many the node knows. If the count differs, the reply lists them all."""
         answer = self.placement_service.on_report(unpack_node(report))
-        numbers = self._node.known_keyspaces.numbers()
-        return {
-            "full": answer.full,
-            "gone": [list(one) for one in answer.gone],
-            "version": answer.version,
-            "snapshot_bytes_per_second": answer.snapshot_bytes_per_second,
-            "keyspaces": {} if keyspaces == self._node.known_keyspaces.count() else numbers,
-        }
+        known = self._node.known_keyspaces
+        numbers = {} if keyspaces == known.count() else dict(known.numbers())
+        return calls.Reported(answer.full, answer.gone, answer.version, answer.snapshot_bytes_per_second, numbers)
 
-    async def _operators_here(self) -> dict[str, Any]:
-        return {"operators": self.placement_service.driver.describe()}
+    async def _operators_here(self) -> calls.Operators:
+        return calls.Operators(self.placement_service.driver.describe())
 
     async def _cancel_here(self, *, operator: int) -> dict[str, Any]:
         return self.placement_service.driver.cancel(operator)
@@ -206,13 +203,13 @@ class PlacementAdmin:
             raise NotFound(f"there is no keyspace {keyspace!r}")
         return self.placement_service.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
 
-    async def _take_off_here(self, *, shard: int, node: str, operator: int) -> dict[str, Any]:
+    async def _take_off_here(self, *, shard: int, node: str, operator: int) -> calls.TakingOff:
         member = self._node.led_records().named(node)  # `node` may also be the id of a former member
         begun, conf = self.placement_service.driver.take_off(shard, member.record.node if member else node, operator)
-        return {"operator": begun, "conf": conf}
+        return calls.TakingOff(begun, conf)
 
-    async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> dict[str, Any]:
-        return {"operator": self.placement_service.driver.merge(shard, target, operator)}
+    async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> calls.Running:
+        return calls.Running(self.placement_service.driver.merge(shard, target, operator))
 
     async def _drain_here(self, *, name: str) -> dict[str, Any]:
         await self._node.bind_founders()
@@ -314,13 +311,13 @@ class PlacementAdmin:
     # -- the driver's actions, sent to the shard's leader ------------------------------------------------------------
 
     async def add_learner(self, shard: int, node: str, conf: int) -> ShardReport | None:
-        return await self._at_shard("add_learner", shard, node=node, conf=conf)
+        return await self._at_shard(shard, calls.add_learner(shard=shard, node=node, conf=conf))
 
     async def promote(self, shard: int, node: str, conf: int, *, other: str) -> ShardReport | None:
-        return await self._at_shard("promote", shard, node=node, conf=conf, other=other)
+        return await self._at_shard(shard, calls.promote(shard=shard, node=node, conf=conf, other=other))
 
     async def remove(self, shard: int, node: str, conf: int) -> ShardReport | None:
-        return await self._at_shard("remove", shard, node=node, conf=conf)
+        return await self._at_shard(shard, calls.remove(shard=shard, node=node, conf=conf))
 
     async def transfer(self, shard: int, node: str) -> ShardReport | None:
         await self._node.transfer(shard, node)
@@ -340,36 +337,35 @@ class PlacementAdmin:
     async def remember(self, writes: Sequence[Put | Cas]) -> None:
         await self._node.write_meta(Batch(0, list(writes)))
 
-    async def _at_shard(self, operation: str, shard: int, **arguments: Any) -> ShardReport | None:
-        arguments["shard"] = shard
-        answer = await self._node.at_leader(shard, operation, arguments, seconds=CHANGE_SECONDS_MAX)
-        return unpack_shard(answer["seen"]) if answer.get("seen") else None
+    async def _at_shard(self, shard: int, call: Call[calls.Seen]) -> ShardReport | None:
+        seen = (await self._node.at_leader(shard, call)).seen
+        return unpack_shard(seen) if seen else None
 
     # -- at the shard's leader -------------------------------------------------------------------------------------
 
-    async def _add_learner_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
+    async def _add_learner_here(self, *, shard: int, node: str, conf: int) -> calls.Seen:
         await self._change(shard, conf, CHANGE_SECONDS_MAX).add_learner(node)
         return self._shard_report(shard)
 
-    async def _promote_here(self, *, shard: int, node: str, conf: int, other: str) -> dict[str, Any]:
+    async def _promote_here(self, *, shard: int, node: str, conf: int, other: str) -> calls.Seen:
         """Try for a short time only; the driver retries while its operator runs. This keeps the request of a
         cancelled operator from changing the membership much later."""
         with contextlib.suppress(TimeoutError):
             await self._change(shard, conf, CATCH_UP_SECONDS_MAX).promote(node, other=other or None)
         return self._shard_report(shard)
 
-    async def _remove_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
+    async def _remove_here(self, *, shard: int, node: str, conf: int) -> calls.Seen:
         await self._change(shard, conf, CHANGE_SECONDS_MAX).remove(node)
         return self._shard_report(shard)
 
     def _change(self, shard: int, conf: int, seconds: float) -> ReplicaChange:
         return ReplicaChange(self._host, shard, timeout_seconds=seconds, conf=conf)
 
-    def _shard_report(self, shard: int) -> dict[str, Any]:
+    def _shard_report(self, shard: int) -> calls.Seen:
         """Report the shard with its load. If it appeared idle, the driver would move more load to its leader."""
         reads, writes = self.placement_service.load(shard)
         try:
             report = report_shard(self._node.led(shard), reads=reads, writes=writes)
         except NotLeader:
             report = None
-        return {"seen": pack(report) if report is not None else ""}
+        return calls.Seen(pack(report) if report is not None else "")

@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import msgspec
 
+from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import KVError, NotLeader, Unavailable
@@ -29,7 +29,6 @@ from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
 
 POLL_SECONDS = 0.75
-REQUEST_SECONDS = 1.0
 
 
 class PolicyAdmin:
@@ -42,10 +41,10 @@ class PolicyAdmin:
         self._peers = peers
         self._gossip = gossip
         self._changing = asyncio.Lock()
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "policy": self._policy_here,
-            "policy_changed": self._on_changed,
-        }
+        self.handlers = [
+            calls.policy.handled_by(self._policy_here),
+            calls.policy_changed.handled_by(self._on_changed),
+        ]
 
     async def run(self) -> None:
         while True:
@@ -55,7 +54,7 @@ class PolicyAdmin:
                 self.cache.behind = self.cache.current is not None
             await asyncio.sleep(POLL_SECONDS)
 
-    async def refresh(self, seconds: float = REQUEST_SECONDS) -> Policy:
+    async def refresh(self, seconds: float | None = None) -> Policy:
         """Fetch the policy from the meta leader if it has changed, and return it. Raises KVError."""
         self._require_version()
         return await self._fetch(seconds)
@@ -63,7 +62,7 @@ class PolicyAdmin:
     async def catch_up(self, version: int) -> None:
         """Make sure that this node has at least that version of the policy. Raises KVError."""
         cached = self.cache.current
-        if (cached is None or cached.version < version) and (await self._fetch(REQUEST_SECONDS)).version < version:
+        if (cached is None or cached.version < version) and (await self._fetch()).version < version:
             raise Unavailable("the meta leader returned an outdated policy")
 
     async def change(self, edit: Callable[[Policy], Policy], also: Sequence[Put | Delete | Cas] = ()) -> Policy:
@@ -98,29 +97,27 @@ class PolicyAdmin:
             if address is None:
                 await self._on_changed()
             else:
-                await self._peers.admin(address, "policy_changed", {}, seconds=REQUEST_SECONDS)
+                await self._peers.admin(address, calls.policy_changed())
 
-    async def _on_changed(self) -> dict[str, Any]:
-        await self._fetch(REQUEST_SECONDS)
-        return {}
+    async def _on_changed(self) -> None:
+        await self._fetch()
 
-    async def _fetch(self, seconds: float) -> Policy:
+    async def _fetch(self, seconds: float | None = None) -> Policy:
         known = -1 if self.cache.current is None else self.cache.current.version
-        response = await self._node.at_leader(META_SHARD, "policy", {"known": known}, seconds=seconds)
-        if "policy" in response and response.get("cluster") != self.cache.cluster:  # its deletions would destroy data
-            raise Unavailable("a node of another cluster has taken the meta leader's address")
-        with contextlib.suppress(KeyError, ValueError, TypeError):
-            self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response["policy"]), type=Policy))
+        response = await self._node.at_leader(META_SHARD, calls.policy(known=known), seconds=seconds)
+        if response.policy is not None:
+            if response.cluster != self.cache.cluster:  # its deletions would destroy data
+                raise Unavailable("a node of another cluster has taken the meta leader's address")
+            with contextlib.suppress(ValueError, msgspec.DecodeError):
+                self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response.policy), type=Policy))
         if self.cache.current is None:
             raise Unavailable("the meta leader returned no valid policy")
         self.cache.behind = False
         return self.cache.current
 
-    async def _policy_here(self, *, known: int) -> dict[str, Any]:
+    async def _policy_here(self, *, known: int) -> calls.NewerPolicy:
         state = self._leader_state()
         if policy_version(state) <= known:
-            return {}
-        return {
-            "cluster": self.cache.cluster,
-            "policy": base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode(),
-        }
+            return calls.NewerPolicy()
+        encoded = base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode()
+        return calls.NewerPolicy(self.cache.cluster, encoded)

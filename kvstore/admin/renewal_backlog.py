@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import KVError
 from kvstore.router.router import ShardRouter
 
-OPERATION = "renewal_backlog"
 PAUSE_SECONDS = 0.5  # between reports about one shard
-REQUEST_SECONDS = 1.0
 HOLD_MS = 3_000  # outlasts one lost report
 
 
@@ -25,7 +22,7 @@ class RenewalBacklog:
         self._router = router
         self._peers = peers
         self._reports: dict[int, asyncio.Task[None]] = {}  # by shard
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {OPERATION: self._on_report}
+        self.handlers = [calls.renewal_backlog.handled_by(self._on_report)]
 
     def note(self, shard: int) -> None:
         """Call repeatedly for as long as the backlog lasts."""
@@ -49,9 +46,8 @@ class RenewalBacklog:
     async def _report(self, shard: int) -> None:
         if (route := self._router.route_of(shard)) is not None and route.address is not None:
             with contextlib.suppress(KVError):
-                await self._peers.admin(route.address, OPERATION, {"shard": shard}, seconds=REQUEST_SECONDS)
+                await self._peers.admin(route.address, calls.renewal_backlog(shard=shard))
         await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _on_report(self, *, shard: int) -> dict[str, Any]:
+    async def _on_report(self, *, shard: int) -> None:
         self._hold(shard)
-        return {}

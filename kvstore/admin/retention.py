@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import KVError
 from kvstore.base.ids import SYSTEM_KEYSPACE
@@ -22,7 +21,7 @@ class Retention:
         self._host = host
         self._peers = peers
         self._cache = cache
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {"disk_full": self._on_disk_full}
+        self.handlers = [calls.disk_full.handled_by(self._on_disk_full)]
         cache.listeners.append(self._publish)
         self._publish()
 
@@ -49,9 +48,8 @@ class Retention:
         environment = self._host.environment
         if (place := environment.address_of(leader)) is not None:
             with contextlib.suppress(KVError):
-                await self._peers.admin(place.address, "disk_full", {"node": environment.node}, seconds=REPORT_SECONDS)
+                await self._peers.admin(place.address, calls.disk_full(node=environment.node))
 
-    async def _on_disk_full(self, *, node: str) -> dict[str, Any]:
+    async def _on_disk_full(self, *, node: str) -> None:
         if node in self._host.environment.addresses:
             self._host.core.upkeep.on_peer_full(node)
-        return {}

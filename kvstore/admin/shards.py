@@ -1,20 +1,20 @@
 """Manual shard operations: replica changes, leader transfers, splits, merges and consistency checks.
 
+Invariant: a split allocates its id only after validation, so invalid requests do not use up ids.
 Called by: admin/node_admin.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.calls import CHANGE_SECONDS_MAX, META_TIMEOUT_MS
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.merges import MergeAdmin
-from kvstore.admin.meta_group import META_TIMEOUT_MS
 from kvstore.admin.placement import PlacementAdmin
-from kvstore.admin.splits import SplitAdmin
 from kvstore.admin.status import key_json
 from kvstore.base.errors import (
     Conflict,
@@ -25,7 +25,9 @@ from kvstore.base.errors import (
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.host.driver import HostDriver
+from kvstore.meta.shard_ids import take_next
 from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.execution.shard_split import ShardSplit, check_cut
 from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 from raft import RaftError
@@ -55,18 +57,18 @@ class ShardAdmin:
         self._placement = placement
         self._merges = merges
         self._consistency = consistency
-        self._splits = SplitAdmin(host, node)
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "add_replica": self._add_replica_here,
-            "remove_replica": self._remove_replica_here,
-            "transfer": self._transfer_here,
-            **self._splits.operations,
-        }
+        self.handlers = [
+            calls.add_replica.handled_by(self._add_replica_here),
+            calls.remove_replica.handled_by(self._remove_replica_here),
+            calls.transfer.handled_by(self._transfer_here),
+            calls.split.handled_by(self._split_here),
+            calls.new_shard_id.handled_by(self._new_shard_id_here),
+        ]
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
     async def add_replica(self, shard: int, node: str) -> dict[str, Any]:
-        return await self._node.at_leader(shard, "add_replica", {"shard": shard, "node": node})
+        return await self._node.at_leader(shard, calls.add_replica(shard=shard, node=node))
 
     async def remove_replica(self, shard: int, node: str) -> dict[str, Any]:
         """Remove a replica, first building a replacement if a node can take one, so that the replica count never drops.
@@ -78,7 +80,7 @@ class ShardAdmin:
         while True:
             replaced, conf = await self._placement.take_off(shard, node)
             try:
-                return await self._node.at_leader(shard, "remove_replica", {"shard": shard, "node": node, "conf": conf})
+                return await self._node.at_leader(shard, calls.remove_replica(shard=shard, node=node, conf=conf))
             except NotFound:
                 if replaced:
                     return {"shard": shard, "removed": node}
@@ -93,7 +95,7 @@ class ShardAdmin:
             await asyncio.sleep(PROPAGATION_SECONDS_MAX)
 
     async def transfer(self, shard: int, node: str) -> dict[str, Any]:
-        return await self._node.at_leader(shard, "transfer", {"shard": shard, "node": node}, seconds=META_SECONDS_MAX)
+        return await self._node.at_leader(shard, calls.transfer(shard=shard, node=node))
 
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
@@ -106,9 +108,11 @@ class ShardAdmin:
         route = await self._route_of(shard)
         if key is None and version is None:
             version = route.version
-        done = await self._splits.split(shard, key, version, by_load=by_load)
-        at = bytes.fromhex(done["key"])
-        return {"shard": shard, "child": done["child"], **key_json("at", at)}
+        if key is not None:
+            check_cut(key)
+        call = calls.split(shard=shard, key=None if key is None else key.hex(), version=version, by_load=by_load)
+        done = await self._node.at_leader(shard, call)
+        return {"shard": shard, "child": done.child, **key_json("at", bytes.fromhex(done.key))}
 
     async def merge(self, shard: int, absorb: int | None = None, *, apart: bool = True) -> dict[str, Any]:
         """Merge the right neighbour into `shard`. Raises KVError.
@@ -194,3 +198,25 @@ class ShardAdmin:
         if replica.raw.leader_id != target:
             raise Unavailable(f"{node} did not become the leader; check that it is up and not far behind")
         return {"shard": shard, "leader": node}
+
+    async def _split_here(
+        self, *, shard: int, key: str | None, version: int | None, by_load: bool = False
+    ) -> calls.Split:
+        try:
+            wanted = None if key is None else bytes.fromhex(key)
+        except ValueError:
+            raise Invalid("the key is not hexadecimal") from None
+        done = await ShardSplit(self._host, shard, version=version).run(wanted, self._new_id, by_load=by_load)
+        return calls.Split(shard, done.child or None, done.key.hex())
+
+    async def _new_id(self) -> int:
+        return (await self._node.at_leader(META_SHARD, calls.new_shard_id())).shard
+
+    # -- on the meta leader ------------------------------------------------------------------------------------------
+
+    async def _new_shard_id_here(self) -> calls.ShardId:
+        state = self._node.led(META_SHARD).state
+        assert state is not None
+        number, mutation = take_next(state)
+        await self._node.write_meta(mutation)
+        return calls.ShardId(number)

@@ -11,13 +11,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from typing import Any
 
-import msgspec
-
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
-from kvstore.base.errors import Invalid, KVError
+from kvstore.base.errors import KVError
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
@@ -29,7 +27,6 @@ from kvstore.state.shard import ShardState
 
 ROUND_SECONDS = 0.5
 FULL_ROUND_SECONDS = 2.0  # for keyspaces without limits, whose usage is only displayed
-REQUEST_SECONDS = 1.0
 COLLECTORS_TRIED = 3
 FLUSH_SECONDS = 5.0
 NEAR_QUOTA_FLUSH_SECONDS = 1.0
@@ -112,9 +109,8 @@ class TenantReports:
         for node, address in members[:COLLECTORS_TRIED]:
             if node == report.node:
                 return self._collect(report)
-            with contextlib.suppress(KVError, msgspec.ValidationError):
-                response = await self._peers.admin(address, "tenant_usage", {"report": report}, seconds=REQUEST_SECONDS)
-                return msgspec.convert(response, dict[int, Usage], str_keys=True)
+            with contextlib.suppress(KVError):
+                return await self._peers.admin(address, calls.tenant_usage(report=report))
         return {}
 
     def _learn(self, totals: dict[int, Usage]) -> None:
@@ -140,12 +136,8 @@ class TenantReports:
 
     # -- on the collector --------------------------------------------------------------------------------------------
 
-    async def on_report(self, *, report: object) -> dict[str, Any]:
-        try:
-            totals = self._collect(msgspec.convert(report, Report, str_keys=True))
-        except msgspec.ValidationError as error:
-            raise Invalid(f"malformed usage report: {error}") from None
-        return {str(number): msgspec.to_builtins(usage) for number, usage in totals.items()}
+    async def on_report(self, *, report: Report) -> dict[int, Usage]:
+        return self._collect(report)
 
     def _collect(self, report: Report) -> dict[int, Usage]:
         now = asyncio.get_running_loop().time()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
@@ -49,10 +50,10 @@ class TenantAdmin:
         self._node = node
         self._policy = policy
         self._numbers = numbers
-        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "set_tenant": self._update_here,
-            "tenant_usage": reports.on_report,
-        }
+        self.handlers = [
+            calls.set_tenant.handled_by(self._update_here),
+            calls.tenant_usage.handled_by(reports.on_report),
+        ]
         metrics = environment.metrics
         for name, value in _METRICS.items():
             metrics.add_gauge(name, partial(self._by_keyspace, value))
@@ -80,7 +81,7 @@ class TenantAdmin:
         if not version.allows(feature):  # an older meta leader does not know the operation
             raise Unavailable(version.refusal(feature))
         try:
-            return await self._node.at_leader(META_SHARD, "set_tenant", {"name": name, "changes": dict(changes)})
+            return await self._node.at_leader(META_SHARD, calls.set_tenant(name=name, changes=dict(changes)))
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the change may have been applied") from None
 

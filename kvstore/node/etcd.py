@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvstore.admin import calls
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.api.etcd import election, kv, lease, lock, watch
@@ -31,7 +32,7 @@ from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
 from kvstore.base.metrics import Metrics
 from kvstore.gossip.driver import GossipDriver
-from kvstore.node.etcd_urls import OPERATION, EtcdUrls, own_urls
+from kvstore.node.etcd_urls import EtcdUrls, own_urls
 from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import Authenticator
@@ -84,7 +85,7 @@ class NodeEtcd:
         config, metrics = self._config, self._metrics
         self._keyspaces = parts.admin.keyspaces
         self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
-        parts.admin.extra_operations[OPERATION] = self.urls.describe
+        parts.admin.dispatcher.add(calls.etcd_urls.handled_by(self.urls.describe))
         self.pool = pool = Http2Pool(metrics, parts.slots.release)
         batcher, bodies = Batcher(), BodyReader()
         self._exits.push_async_callback(batcher.close)

@@ -7,18 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
 
-import msgspec
-
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.config import WILDCARD_HOSTS, EtcdAddress, NodeConfig, Phase, split_address
 from kvstore.base.errors import Invalid, KVError
 from kvstore.gossip.driver import GossipDriver
 from kvstore.gossip.member import Member
 
-OPERATION = "etcd_urls"
-ASK_SECONDS = 0.5
 REFRESH_SECONDS = 2.0
 
 Urls = dict[str, list[str]]
@@ -45,9 +41,9 @@ class EtcdUrls:
         self._known: dict[str, tuple[int, Urls]] = {}  # by node id, with the incarnation
         self._refreshing = asyncio.Lock()
 
-    async def describe(self) -> dict[str, Any]:
+    async def describe(self) -> calls.EtcdUrls:
         """The response to a peer."""
-        return {"urls": self._own}
+        return calls.EtcdUrls(self._own)
 
     async def of(self, named: str) -> Urls:
         """By node name, for the nodes with such a listener."""
@@ -79,9 +75,8 @@ class EtcdUrls:
 
     async def _ask(self, member: Member) -> None:
         try:
-            answer = await self._peers.admin(member.address, OPERATION, {}, seconds=ASK_SECONDS)
-            urls = msgspec.convert(answer.get("urls"), Urls)
-        except (Invalid, msgspec.ValidationError):  # the node has no listener, or runs 0.2
+            urls = (await self._peers.admin(member.address, calls.etcd_urls())).urls
+        except Invalid:  # the node has no listener, or runs 0.2
             urls = {}
         except KVError:
             return

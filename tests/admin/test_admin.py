@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.admin.meta_group import META_TIMEOUT_MS
+from kvstore.admin import calls
+from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.errors import Unavailable
 
@@ -23,7 +24,7 @@ def test_a_leader_that_cannot_be_reached_is_asked_within_the_time_that_is_left(s
         began = loop.time()
         asked: list[float] = []
 
-        async def ask(address: str, operation: str, arguments: dict[str, Any], *, seconds: float) -> dict[str, Any]:
+        async def ask(address, call, *, seconds):
             asked.append(loop.time() + seconds)
             raise Unavailable("nobody listens")
 
@@ -34,7 +35,7 @@ def test_a_leader_that_cannot_be_reached_is_asked_within_the_time_that_is_left(s
             _environment=SimpleNamespace(rng=random.Random(1)),
         )
         with pytest.raises(Unavailable, match="nobody listens"):
-            await NodeAdmin.at_leader(node, 2, "take_in", {}, seconds=seconds)
+            await NodeAdmin.at_leader(node, 2, calls.take_in(shard=2, commit=""), seconds=seconds)
         assert len(asked) > 3
         assert asked == pytest.approx([began + seconds] * len(asked))
         assert loop.time() - began < min(seconds, META_TIMEOUT_MS / 1_000) + 0.2

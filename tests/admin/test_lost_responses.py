@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.admin import node_admin
+from kvstore.admin import calls, node_admin
 from kvstore.base.errors import KVError, NotFound, Unavailable
 from tests.service.secured import secured
 
@@ -13,9 +13,9 @@ async def test_limits_and_deletion_report_an_unknown_outcome(monkeypatch):
         await admin.keyspaces.create("shop", None)
         at_leader = admin.at_leader
 
-        async def lose_response(shard, operation, *rest, **options):
-            response = await at_leader(shard, operation, *rest, **options)
-            if operation in ("set_tenant", "delete_keyspace"):
+        async def lose_response(shard, call, **options):
+            response = await at_leader(shard, call, **options)
+            if call.operation in (calls.set_tenant, calls.delete_keyspace):
                 raise Unavailable("no answer")
             return response
 
@@ -32,7 +32,7 @@ async def test_only_a_change_that_may_have_arrived_has_an_unknown_outcome(monkey
         admin = api.cluster.nodes["n1"].admin
         monkeypatch.setattr(admin, "leader_address", lambda shard: api.cluster.address("n1"))
 
-        async def definite(operation, *errors):
+        async def definite(call, *errors):
             pending = list(errors)
 
             async def send(*arguments, **options):
@@ -41,11 +41,12 @@ async def test_only_a_change_that_may_have_arrived_has_an_unknown_outcome(monkey
             monkeypatch.setattr(admin._peers, "send", send)
             monkeypatch.setattr(node_admin, "META_TIMEOUT_MS", 60_000 if len(errors) > 1 else -1)
             with pytest.raises(KVError) as raised:
-                await admin.at_leader(99, operation, {})
+                await admin.at_leader(99, call)
             return raised.value.definite
 
-        assert await definite("split", ConnectionRefusedError)
-        assert await definite("settings", ConnectionResetError)
-        assert not await definite("split", ConnectionResetError)
-        assert await definite("remove_node", ConnectionRefusedError, NotFound)
-        assert not await definite("remove_node", TimeoutError, NotFound)
+        split = calls.split(shard=99, key=None, version=1)
+        assert await definite(split, ConnectionRefusedError)
+        assert await definite(calls.settings(), ConnectionResetError)
+        assert not await definite(split, ConnectionResetError)
+        assert await definite(calls.remove_node(name="n2"), ConnectionRefusedError, NotFound)
+        assert not await definite(calls.remove_node(name="n2"), TimeoutError, NotFound)

@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import (
     ADMIN_PATH,
     AUTH_AGE_MS_MAX,
@@ -91,12 +92,15 @@ async def test_steps_that_wait_for_a_snapshot_keep_no_other_question_waiting() -
     peers = PeerClient(secrets=(), clock=SystemClock())
     async with TestServer(app) as server:
         address = f"{server.host}:{server.port}"
-        asked = [asyncio.ensure_future(peers.admin(address, "promote", {}, seconds=30)) for _ in range(steps)]
+        asked = [
+            asyncio.ensure_future(peers.admin(address, calls.promote(shard=2, node="n", conf=1, other=""), seconds=30))
+            for _ in range(steps)
+        ]
         try:
             async with asyncio.timeout(5):
                 for _ in range(steps):
                     await waiting.acquire()
-            assert await peers.admin(address, "pulse", {}, seconds=2) == {}
+            assert await peers.admin(address, calls.pulse(), seconds=2) == {}
         finally:
             done.set()
             await asyncio.gather(*asked)
@@ -117,7 +121,7 @@ async def test_the_sender_and_length_are_verified_without_the_body() -> None:
     app.router.add_post(ADMIN_PATH, record)
     peers = PeerClient(secrets=[SECRET], clock=clock)
     async with TestServer(app) as server:
-        await peers.admin(f"{server.host}:{server.port}", "pulse", {}, seconds=30)
+        await peers.admin(f"{server.host}:{server.port}", calls.pulse(), seconds=30)
         await peers.close()
     assert verified(sent)
     assert not verified({AUTH_HEADER: sent[AUTH_HEADER]}), "as 0.2 signs"

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.admin.placement import CATCH_UP_SECONDS_MAX, PlacementAdmin
+from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.meta.members import MemberRecord
@@ -30,7 +31,7 @@ class Leader:
         self.admin.placement_service = placement_service
 
     async def do(self, operation: str, **arguments: Any) -> ShardReport:
-        answer = await self.admin.operations[operation](shard=SHARD, **arguments)
+        answer = await Dispatcher(self.admin.handlers).perform(operation, {"shard": SHARD, **arguments})
         return unpack_shard(answer["seen"])
 
 

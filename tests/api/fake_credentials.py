@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from kvstore import __version__
 from kvstore.admin.credentials import CredentialAdmin
+from kvstore.admin.rpc import Dispatcher
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Policy, policy_change
 
@@ -12,7 +13,7 @@ class FakeMeta:
     def __init__(self):
         self.policy = Policy()
         self.now_ms = 1_000_000
-        self.operations = {}
+        self.dispatcher = None
         self.requests = []
         self.lost_responses = []  # errors to raise after a request was applied
 
@@ -27,9 +28,9 @@ class FakeMeta:
         self.policy = new
         return new
 
-    async def at_leader(self, shard, operation, arguments, *, seconds):
-        self.requests.append(arguments)
-        response = await self.operations[operation](**arguments)
+    async def at_leader(self, shard, call, *, seconds=None):
+        self.requests.append(call.arguments)
+        response = await self.dispatcher.run(call)
         if self.lost_responses:
             raise self.lost_responses.pop()
         return response
@@ -40,5 +41,5 @@ def credentials_in_memory(keyspaces, meta=None, root_tokens=("root-token",)):
     config = SimpleNamespace(name="n1", root_tokens=root_tokens)
     environment = SimpleNamespace(config=config, clock=meta, cluster_version=ClusterVersion(__version__))
     admin = CredentialAdmin(environment, meta, meta, keyspaces)
-    meta.operations = admin.operations
+    meta.dispatcher = Dispatcher(admin.handlers)
     return admin

@@ -134,11 +134,11 @@ async def test_each_incarnation_of_a_peer_is_asked_for_its_urls_once():
     answers = {"new": {"urls": {"": ["first"]}}, "old": Invalid("no such operation"), "down": Unavailable("refused")}
     asked = []
 
-    async def admin(address, *_, seconds):
+    async def admin(address, call):
         asked.append(address)
         if isinstance(answers[address], Exception):
             raise answers[address]
-        return answers[address]
+        return call.decode_reply(answers[address])
 
     gossip = SimpleNamespace(members=lambda: [SimpleNamespace(member=one) for one in members.values()])
     urls = EtcdUrls("self", {"": ["own"]}, gossip, SimpleNamespace(admin=admin))

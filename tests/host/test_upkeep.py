@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.admin.retention import Retention
+from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import Code
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import ClusterVersion
@@ -119,11 +120,11 @@ async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing()
 async def test_a_full_disk_drops_history_and_still_expires(on_leader: bool) -> None:
     async with World() as world:
         leader = await world.leader()
-        operations = learn(leader).operations
+        dispatcher = Dispatcher(learn(leader).handlers)
         deadline = await timed(leader, 1, b"k")
         full = leader if on_leader else world.others(leader)[0]
         full.environment.disk_full = True
-        peers = SimpleNamespace(admin=lambda address, name, arguments, seconds: operations[name](**arguments))
+        peers = SimpleNamespace(admin=lambda address, call: dispatcher.run(call))
         reports = asyncio.create_task(Retention(full.host, peers, PolicyCache()).run())
         await assert_expiry(world, deadline, b"k")
         assert full.replica.state.history.size

@@ -145,9 +145,9 @@ async def test_an_older_leader_is_asked_only_what_it_understands() -> None:
     """0.1 refuses arguments that it does not know, so that its driver would hear of no newer node."""
     asked: list[dict[str, Any]] = []
 
-    async def at_leader(shard: int, operation: str, arguments: dict[str, Any], *, seconds: float) -> dict[str, Any]:
-        asked.append(arguments)
-        return {"full": True}  # as 0.1 answers
+    async def at_leader(shard, call):
+        asked.append(call.arguments)
+        return call.decode_reply({"full": True})  # as 0.1 answers
 
     version = ClusterVersion()
     environment = SimpleNamespace(cluster_version=version, metrics=SimpleNamespace(add_gauge=lambda *_: None))

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from kvstore.admin import calls
 from kvstore.base.errors import NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import keyspace_range
@@ -48,7 +49,7 @@ async def test_delete_and_create_again() -> None:
             await old.put("k", b"late")
 
         assert (await create(cluster, "shop"))["number"] == 3
-        await leader.at_leader(META_SHARD, "delete_keyspace", {"name": "shop", "number": 2})  # a late retry
+        await leader.at_leader(META_SHARD, calls.delete_keyspace(name="shop", number=2))  # a late retry
         async with cluster.client(keyspace="shop") as new:
             assert await new.get("k") is None
             await new.put("k", b"new")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient, check_signature, sign
 from kvstore.base.clock import SystemClock
 from kvstore.base.cluster_secrets import effective_secrets, signing_secret
@@ -30,7 +31,7 @@ COMMENT = b"# rotated every spring"
 async def accepts(address: str, *secrets: bytes) -> bool:
     peers = PeerClient(secrets=secrets, clock=SystemClock())
     try:
-        await peers.admin(address, "pulse", {}, seconds=20)
+        await peers.admin(address, calls.pulse(), seconds=20)
     except Unauthenticated:
         return False
     finally:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from kvstore.admin import calls
 from kvstore.admin.merges import MergeAdmin
+from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import NotLeader, Unavailable
 from kvstore.replica.replica import Replica
 from tests.replica.splits import leader_of
@@ -20,6 +22,7 @@ class MergingNode:
         self.node = node
         self.host = node.host
         self.admin = MergeAdmin(node.host, self)
+        self.dispatcher = Dispatcher(self.admin.handlers)
 
     def serves(self, node: SimNode) -> bool:
         """Whether that process is still the one that it was made for."""
@@ -28,10 +31,8 @@ class MergingNode:
     def led(self, shard: int) -> Replica:
         return self.node.host.led(shard)
 
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]:
-        mergers = self.mergers
+    async def at_leader(self, shard, call):
+        mergers, operation = self.mergers, call.operation.name
         await asyncio.sleep(mergers.world.rng.uniform(0.0, 0.01))
         await mergers.world.until(lambda: operation not in mergers.delayed and self.node.name not in mergers.paused)
         for node in mergers.world.nodes.values():
@@ -41,7 +42,7 @@ class MergingNode:
                 and node.name not in mergers.paused
                 and mergers.reaches(self.node, node, operation)
             ):
-                answer = await mergers.of(node).admin.operations[operation](**arguments)
+                answer = await mergers.of(node).dispatcher.run(call)
                 if not mergers.reaches(node, self.node, operation):
                     raise Unavailable("the answer was lost")
                 return answer
@@ -90,8 +91,8 @@ class Mergers:
         if node is None:
             raise NotLeader("nobody leads it")
         left, right = self._version(target), self._version(source)
-        arguments = {"shard": source, "version": right, "target": target, "target_version": left}
-        return await self.of(node).admin.operations["merge"](**arguments)
+        call = calls.merge(shard=source, version=right, target=target, target_version=left)
+        return await self.of(node).dispatcher.run(call)
 
     def _version(self, shard: int) -> int:
         node = leader_of(self.world, shard)

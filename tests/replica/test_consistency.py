@@ -10,8 +10,10 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from kvstore.admin import calls
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import Invalid, Overloaded, Unavailable
 from kvstore.base.shards import keyspace_prefix
 from kvstore.base.versions import ClusterVersion
@@ -35,14 +37,12 @@ class Checked:
             node.address: ConsistencyAdmin(node.host, cast(PeerClient, self), self.at_leader) for node in self.nodes
         }
 
-    async def admin(self, address: str, operation: str, arguments: dict[str, Any], *, seconds: float) -> dict[str, Any]:
+    async def admin(self, address, call):
         await asyncio.sleep(0.01)
-        return await self.services[address].operations[operation](**arguments)
+        return await Dispatcher(self.services[address].handlers).run(call)
 
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]:
-        return await self.admin((await self.world.leader()).address, operation, arguments, seconds=seconds)
+    async def at_leader(self, shard, call):
+        return await self.admin((await self.world.leader()).address, call)
 
     async def check(self) -> dict[str, Any]:
         return await self.services[self.leader.address].check(SHARD)
@@ -213,4 +213,4 @@ async def test_unusable_requests_are_refused(wrong: dict[str, Any], error: type[
     async with checked() as cluster:
         good = {"node": cluster.leader.node, "shard": SHARD, "check": "c", "after": 1, "scheme": SCHEME}
         with pytest.raises(error):
-            await cluster.admin(cluster.leader.address, "hash_start", good | wrong, seconds=1)
+            await cluster.admin(cluster.leader.address, calls.hash_start(**good | wrong))

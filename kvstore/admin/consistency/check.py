@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Protocol, TypeVar
 
-import msgspec
-
+from kvstore.admin import calls
+from kvstore.admin.calls import HASH_SECONDS_MAX
 from kvstore.admin.consistency.report import ReplicaResult, Report, compare
+from kvstore.admin.rpc import Call, R
 from kvstore.base.errors import DamagedRecord, KVError, Unavailable
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_SECONDS_MAX
 from kvstore.base.shards import Replica as Member
@@ -26,11 +26,15 @@ from kvstore.replica.state_hash import SCHEME
 from raft import RaftError
 from raft.errors import LogCompacted, LogUnavailable
 
-HASH_SECONDS_MAX = 6 * SNAPSHOT_SECONDS_MAX
 TRANSFER_SECONDS_MAX = 5.0
 
-Call = Callable[[str, str, dict[str, Any]], Awaitable[dict[str, Any]]]
-"""(node id, operation, arguments) -> reply. Raises KVError."""
+_To = TypeVar("_To", contravariant=True)
+
+
+class Send(Protocol[_To]):
+    """Runs a call on a node, by its id, or on the leader of a shard. Raises KVError."""
+
+    async def __call__(self, to: _To, call: Call[R], /) -> R: ...
 
 
 def hash_seconds(data_bytes: int) -> int:
@@ -39,11 +43,11 @@ def hash_seconds(data_bytes: int) -> int:
 
 
 class ShardCheck:
-    def __init__(self, host: HostDriver, shard: int, check: str, call: Call) -> None:
+    def __init__(self, host: HostDriver, shard: int, check: str, send: Send[str]) -> None:
         """`check` is a unique id. Raises NotLeader."""
         self._host = host
-        self._call = call
-        self._arguments = {"shard": shard, "check": check}
+        self._send = send
+        self._shard, self._check = shard, check
         self._replica = host.led(shard)
         assert self._replica.state is not None
         self._state = self._replica.state
@@ -72,10 +76,13 @@ class ShardCheck:
 
     async def publish(self, report: Report) -> None:
         """Send the result to every replica. One that misses it is dealt with by the next check."""
-        own, document = self._host.environment.node, msgspec.to_builtins(report)
-        await self._ask(own, "hash_finish", report=document)
+        own = self._host.environment.node
+        await self._finish(own, report)
         others = [member.node for member in self._descriptor.replicas if member.node != own]
-        await asyncio.gather(*(self._ask(node, "hash_finish", report=document) for node in others))
+        await asyncio.gather(*(self._finish(node, report) for node in others))
+
+    async def _finish(self, node: str, report: Report) -> None:
+        await self._ask(node, calls.hash_finish(node=node, shard=self._shard, check=self._check, report=report))
 
     async def _capture(self) -> None:
         raw = self._replica.raw
@@ -103,10 +110,8 @@ class ShardCheck:
 
     async def _start(self, node: str, after: int | None) -> int | None:
         """Start the node's job. Returns its applied index, or None if its hash will not be compared."""
-        try:
-            position = msgspec.convert(await self._ask(node, "hash_start", after=after, scheme=SCHEME), Position)
-        except msgspec.ValidationError as error:
-            self._errors.setdefault(node, Unavailable(f"malformed reply: {error}"))
+        call = calls.hash_start(node=node, shard=self._shard, check=self._check, after=after, scheme=SCHEME)
+        if (position := await self._ask(node, call)) is None:
             return None
         if not self._has_forked(position):
             return position.applied_index
@@ -130,17 +135,16 @@ class ShardCheck:
             return False
 
     async def _poll(self, node: str) -> None:
-        try:
-            self._progress[node] = msgspec.convert(await self._ask(node, "hash_poll"), Progress)
-        except msgspec.ValidationError as error:
-            self._errors[node] = Unavailable(f"malformed reply: {error}")
+        call = calls.hash_poll(node=node, shard=self._shard, check=self._check)
+        self._progress[node] = await self._ask(node, call) or Progress()
 
-    async def _ask(self, node: str, operation: str, **arguments: Any) -> dict[str, Any]:
+    async def _ask(self, node: str, call: Call[R]) -> R | None:
+        """None if the replica has dropped out."""
         try:
-            return await self._call(node, operation, self._arguments | arguments)
+            return await self._send(node, call)
         except KVError as error:
             self._errors[node] = error
-            return {}
+            return None
 
     def _result(self, member: Member) -> ReplicaResult:
         address, error = self._host.environment.address_of(member.node), self._errors.get(member.node)

@@ -1,0 +1,253 @@
+"""Every operation that one node asks of another: its name, arguments, reply, time limit and whether it has an effect.
+
+`calls.drain(name="n1")` builds a request for `NodeAdmin.at_leader` or `PeerClient.admin`.
+
+Invariant: the names of operations, arguments and reply fields are the wire format. New ones need a default.
+"""
+
+# mypy: disable-error-code="empty-body"
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+
+from kvstore.admin.consistency.report import Report as ConsistencyReport
+from kvstore.admin.rpc import operation
+from kvstore.admin.tenant_usage import Report as UsageReport
+from kvstore.admin.tenant_usage import Usage
+from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
+from kvstore.base.policy_document import CredentialEntry, TenantEntry
+from kvstore.base.shards import ShardDescriptor
+from kvstore.host.hashes import POLL_SECONDS, Position, Progress
+from kvstore.meta.bootstrap import ASK_SECONDS
+
+META_TIMEOUT_MS = 5_000  # one read or write in the meta group
+META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # an operation on the meta leader, including its final attempt
+CHANGE_SECONDS_MAX = 60.0  # a membership change
+HASH_SECONDS_MAX = 6 * SNAPSHOT_SECONDS_MAX  # hashing the largest shard
+
+Document = dict[str, Any]
+"""A reply that is passed on to the API's caller whole, including the fields that only a newer node knows."""
+Settings = dict[str, Any]
+"""By name. The handler validates the values, with messages meant for users."""
+
+# -- members ---------------------------------------------------------------------------------------------------------
+
+
+class Admitted(Struct):
+    cluster: str = ""
+    name: str = ""
+
+
+class MemberRecords(Struct):
+    records: str  # base64 of msgpack
+
+
+class MemberReport(Struct):
+    report: Any
+
+
+class EtcdUrls(Struct):
+    urls: dict[str, list[str]] = {}
+
+
+@operation(META_SECONDS_MAX + 1.0)  # from a joining node to any member, which sends `join` to the meta leader
+def admit(*, name: str, node_id: str, address: str, labels: dict[str, str]) -> Admitted: ...
+@operation(META_SECONDS_MAX)
+def join(*, name: str, node_id: str, address: str, labels: dict[str, str]) -> Admitted: ...
+@operation(META_SECONDS_MAX)
+def remove_node(*, name: str, node_id: str | None = None) -> Document: ...
+@operation(ASK_SECONDS, effect=False)
+def records() -> MemberRecords: ...
+@operation(DEFRAG_SECONDS_MAX)
+def defrag(*, name: str) -> Document: ...
+@operation(5.0, effect=False)
+def member_report(*, name: str, path: str) -> MemberReport: ...
+@operation(5.0, effect=False)
+def pulse() -> Document: ...
+@operation(5.0, effect=False)
+def census() -> Document: ...
+@operation(0.5, effect=False)
+def etcd_urls() -> EtcdUrls: ...
+
+
+# -- shards ----------------------------------------------------------------------------------------------------------
+
+
+class Split(Struct):
+    shard: int
+    child: int | None  # None if the boundary already existed
+    key: str  # hexadecimal
+
+
+class ShardId(Struct):
+    shard: int
+
+
+class MergeTarget(Struct):
+    descriptor: ShardDescriptor
+
+
+class Barred(Struct):
+    taken_in: bool
+
+
+@operation(CHANGE_SECONDS_MAX)
+def add_replica(*, shard: int, node: str, conf: int | None = None) -> Document: ...
+@operation(CHANGE_SECONDS_MAX, always=["conf"])
+def remove_replica(*, shard: int, node: str, conf: int | None = None) -> Document: ...
+@operation(META_SECONDS_MAX)
+def transfer(*, shard: int, node: str) -> Document: ...
+@operation(60.0)  # finding the midpoint of a large shard requires a scan
+def split(*, shard: int, key: str | None, version: int | None, by_load: bool = False) -> Split: ...
+@operation(META_SECONDS_MAX, effect=False)
+def new_shard_id() -> ShardId: ...
+@operation(20.0)
+def merge(*, shard: int, version: int, target: int, target_version: int) -> Document: ...
+@operation(3.0, effect=False)
+def merge_target(*, shard: int) -> MergeTarget: ...
+@operation(3.0)
+def take_in(*, shard: int, commit: str) -> Document: ...
+@operation(3.0)
+def bar_merge(*, shard: int, merging: str, source: str) -> Barred: ...
+@operation(3.0)
+def disk_full(*, node: str) -> None: ...
+@operation(1.0)
+def renewal_backlog(*, shard: int) -> None: ...
+@operation(HASH_SECONDS_MAX + 60.0)
+def check_consistency(*, shard: int) -> Document: ...
+@operation(POLL_SECONDS + 3.0)
+def hash_start(*, node: str, shard: int, check: str, after: int | None, scheme: int) -> Position: ...
+@operation(POLL_SECONDS + 3.0, effect=False)
+def hash_poll(*, node: str, shard: int, check: str) -> Progress: ...
+@operation(POLL_SECONDS + 3.0)
+def hash_finish(*, node: str, shard: int, check: str, report: ConsistencyReport) -> None: ...
+
+
+# -- placement -------------------------------------------------------------------------------------------------------
+
+
+class Reported(Struct):
+    """`placement.reports.Answer`, and the keyspaces."""
+
+    full: bool = False
+    gone: tuple[tuple[int, int], ...] = ()
+    version: str = ""
+    snapshot_bytes_per_second: int = 0
+    keyspaces: dict[str, int] | None = None  # empty if the node knows them all; None from a 0.1 leader
+
+
+class Operators(Struct):
+    operators: list[Document]
+
+
+class Running(Struct):
+    operator: int  # 0 if none is needed, or it has finished
+
+
+class TakingOff(Running):
+    conf: int | None = None
+
+
+class Seen(Struct):
+    seen: str = ""  # a packed ShardReport; empty if the node no longer leads the shard
+
+
+@operation(META_SECONDS_MAX)
+def report(*, report: str, keyspaces: int = 0) -> Reported: ...
+@operation(META_SECONDS_MAX, effect=False)
+def operators() -> Operators: ...
+@operation(META_SECONDS_MAX)
+def cancel_operator(*, operator: int) -> Document: ...
+@operation(META_SECONDS_MAX)
+def scatter(*, shards: list[int], keyspace: str | None) -> Document: ...
+@operation(META_SECONDS_MAX)
+def take_off(*, shard: int, node: str, operator: int) -> TakingOff: ...
+@operation(META_SECONDS_MAX)
+def merge_apart(*, shard: int, target: int, operator: int) -> Running: ...
+@operation(META_SECONDS_MAX)
+def drain(*, name: str) -> Document: ...
+@operation(META_SECONDS_MAX)
+def undrain(*, name: str) -> Document: ...
+@operation(META_SECONDS_MAX, effect=False)
+def drain_progress(*, name: str) -> Document: ...
+@operation(META_SECONDS_MAX, effect=False)
+def settings() -> Document: ...
+@operation(META_SECONDS_MAX)
+def set_settings(*, changes: Settings) -> Document: ...
+@operation(CHANGE_SECONDS_MAX)
+def add_learner(*, shard: int, node: str, conf: int) -> Seen: ...
+@operation(CHANGE_SECONDS_MAX)
+def promote(*, shard: int, node: str, conf: int, other: str) -> Seen: ...
+@operation(CHANGE_SECONDS_MAX)
+def remove(*, shard: int, node: str, conf: int) -> Seen: ...
+
+
+# -- keyspaces -------------------------------------------------------------------------------------------------------
+
+
+class Keyspace(Struct):
+    name: str
+    number: int
+
+
+class Keyspaces(Struct):
+    keyspaces: list[Document]
+
+
+class Deletions(Struct):
+    cluster: str = ""
+    keyspaces: list[int] = []
+    groups: list[int] = []
+
+
+@operation(META_SECONDS_MAX, effect=False)
+def keyspaces() -> Keyspaces: ...
+@operation(2 * META_SECONDS_MAX)
+def create_keyspace(*, name: str, factor: int | None, settings: Settings | None = None) -> Document: ...
+@operation(5.0)
+def found_shard(*, record: str, policy: int = 0) -> None: ...
+@operation(1.0)
+def learn_keyspaces(*, numbers: dict[str, int]) -> None: ...
+@operation(META_SECONDS_MAX, effect=False)
+def resolve_keyspace(*, name: str) -> Keyspace: ...
+@operation(2 * META_SECONDS_MAX)
+def delete_keyspace(*, name: str, number: int) -> None: ...
+@operation(2.0, effect=False)
+def deletions(*, groups: list[int]) -> Deletions: ...
+@operation(CHANGE_SECONDS_MAX)
+def set_tenant(*, name: str, changes: Settings) -> Document: ...
+@operation(1.0)
+def tenant_usage(*, report: UsageReport) -> dict[int, Usage]: ...
+
+
+# -- policy ----------------------------------------------------------------------------------------------------------
+
+
+class NewerPolicy(Struct, omit_defaults=True):
+    """Empty if the caller's version is current."""
+
+    cluster: str | None = None
+    policy: str | None = None  # base64 of msgpack
+
+
+class Added(Struct):
+    skipped: list[str]
+
+
+@operation(1.0, effect=False)
+def policy(*, known: int) -> NewerPolicy: ...
+@operation(1.0)
+def policy_changed() -> None: ...
+@operation(META_SECONDS_MAX)
+def add_credentials(*, entries: list[CredentialEntry]) -> Added: ...
+@operation(META_SECONDS_MAX)
+def revoke_credential(*, name: str, created_ms: int) -> None: ...
+@operation(META_SECONDS_MAX)
+def rotate_token(*, name: str, old: str, new: str, grace_until_ms: int, expires_ms: int | None = None) -> Document: ...
+@operation(META_SECONDS_MAX)
+def set_credential_expiry(*, name: str, created_ms: int, expires_ms: int) -> Document: ...
+@operation(META_SECONDS_MAX)
+def import_limits(*, entries: list[TenantEntry]) -> None: ...

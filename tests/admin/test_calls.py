@@ -1,0 +1,148 @@
+"""The peer operations' wire format, which released nodes depend on, and their dispatch."""
+
+import json
+
+import pytest
+
+from kvstore.admin import calls
+from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.rpc import Dispatcher, Operation
+from kvstore.base.errors import Invalid, Unavailable
+from tests.service.secured import secured
+
+OPERATIONS = {name: one for name, one in vars(calls).items() if isinstance(one, Operation)}
+
+# Each line is a name, the encoded arguments and the encoded reply. A second line adds the optional arguments.
+WIRE = """
+admit {"name":"n","node_id":"i","address":"a:1","labels":{"zone":"z"}} {"cluster":"c","name":"n"}
+join {"name":"n","node_id":"i","address":"a:1","labels":{}} {"cluster":"c","name":"n"}
+remove_node {"name":"n"} {"removed":"n","node_id":"i"}
+remove_node {"name":"n","node_id":"i"} {"removed":"n","node_id":"i"}
+records {} {"records":"kA=="}
+defrag {"name":"n"} {"name":"n"}
+member_report {"name":"n","path":"/metrics"} {"report":"text"}
+pulse {} {"wall_ms":1}
+census {} {"driver":"n"}
+etcd_urls {} {"urls":{"":["http://a:2"]}}
+add_replica {"shard":2,"node":"n"} {"shard":2,"added":"n"}
+add_replica {"shard":2,"node":"n","conf":3} {"shard":2,"added":"n"}
+remove_replica {"shard":2,"node":"n","conf":null} {"shard":2,"removed":"n"}
+transfer {"shard":2,"node":"n"} {"shard":2,"leader":"n"}
+split {"shard":2,"key":"6d","version":null} {"shard":2,"child":null,"key":"6d"}
+split {"shard":2,"key":null,"version":1,"by_load":true} {"shard":2,"child":3,"key":"6d"}
+new_shard_id {} {"shard":3}
+merge {"shard":3,"version":1,"target":2,"target_version":4} {"shard":2,"absorbed":3}
+merge_target {"shard":2} {"descriptor":[2,1,"YQ==","Yg==",4,5,[]]}
+take_in {"shard":2,"commit":"90"} {"shard":2,"absorbed":3}
+bar_merge {"shard":2,"merging":"90","source":"91"} {"taken_in":false}
+disk_full {"node":"i"} {}
+renewal_backlog {"shard":2} {}
+check_consistency {"shard":2} {"status":"consistent"}
+hash_start {"node":"i","shard":2,"check":"c","after":null,"scheme":1} {"applied_index":9,"applied_term":1,"term":2}
+hash_poll {"node":"i","shard":2,"check":"c"} {"index":9,"hash":null,"corrupt":false}
+hash_finish {"node":"i","shard":2,"check":"c","report":VERDICT} {}
+report {"report":"r"} {"full":true,"gone":[[2,1]],"version":"0.3.0","snapshot_bytes_per_second":0,"keyspaces":{"a":1}}
+report {"report":"r","keyspaces":1} {"full":false,"gone":[],"version":"","snapshot_bytes_per_second":5,"keyspaces":{}}
+operators {} {"operators":[{"id":1}]}
+cancel_operator {"operator":1} {"id":1}
+scatter {"shards":[2],"keyspace":null} {"shards":[2]}
+take_off {"shard":2,"node":"n","operator":0} {"operator":0,"conf":null}
+merge_apart {"shard":3,"target":2,"operator":0} {"operator":1}
+drain {"name":"n"} {"draining":"n"}
+undrain {"name":"n"} {"draining":null,"node":"n"}
+drain_progress {"name":"n"} {"draining":true}
+settings {} {"settings":[]}
+set_settings {"changes":{"a":null,"b":0.5,"c":true}} {"settings":[]}
+add_learner {"shard":2,"node":"i","conf":0} {"seen":""}
+promote {"shard":2,"node":"i","conf":1,"other":""} {"seen":"s"}
+remove {"shard":2,"node":"i","conf":1} {"seen":"s"}
+keyspaces {} {"keyspaces":[{"name":"a","number":1,"replication_factor":3}]}
+create_keyspace {"name":"a","factor":null} {"number":2}
+create_keyspace {"name":"a","factor":3,"settings":{"kind":"etcd","long_keys":true}} {"number":2}
+found_shard {"record":"90"} {}
+found_shard {"record":"90","policy":4} {}
+learn_keyspaces {"numbers":{"a":2}} {}
+resolve_keyspace {"name":"a"} {"name":"a","number":2}
+delete_keyspace {"name":"a","number":2} {}
+deletions {"groups":[]} {"cluster":"c","keyspaces":[2],"groups":[]}
+set_tenant {"name":"a","changes":{"suspended":true,"rate_limit":0}} {"number":2}
+tenant_usage {"report":USAGE} {"1":{"used_bytes":7}}
+policy {"known":0} {}
+policy {"known":-1} {"cluster":"c","policy":"kA=="}
+policy_changed {} {}
+add_credentials {"entries":[CREDENTIAL]} {"skipped":["ann"]}
+revoke_credential {"name":"ann","created_ms":0} {}
+rotate_token {"name":"ann","old":"0a","new":"0b","grace_until_ms":0} {"name":"ann"}
+rotate_token {"name":"ann","old":"0a","new":"0b","grace_until_ms":0,"expires_ms":0} {"name":"ann"}
+set_credential_expiry {"name":"ann","created_ms":1,"expires_ms":0} {"name":"ann"}
+import_limits {"entries":[TENANT]} {}
+"""
+NESTED = {
+    "VERDICT": '{"shard":2,"index":9,"status":"consistent","majority_hash":null,"replicas":[]}',
+    "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{}}',
+    "CREDENTIAL": '{"name":"ann","role":"admin","certificate":true}',
+    "TENANT": '{"keyspace":"a","rate_limit":5}',
+}
+LINES = [line.split() for line in WIRE.strip().splitlines()]
+
+
+def test_every_operation_is_pinned():
+    assert {name for name, _, _ in LINES} == set(OPERATIONS)
+
+
+@pytest.mark.parametrize(("name", "arguments", "reply"), LINES, ids=[line[0] for line in LINES])
+async def test_the_encoded_form(name, arguments, reply):
+    """The handler's arguments, defaults included, must encode to the request that it received."""
+    for placeholder, text in NESTED.items():
+        arguments = arguments.replace(placeholder, text)
+    operation, sent = OPERATIONS[name], []
+
+    async def send(address, method, path, body, *, headers, seconds):
+        sent.append((body.decode(), seconds))
+        return 200, reply.encode()
+
+    async def relay(**received):
+        return await peers.admin("peer", operation(**received))
+
+    peers = PeerClient(secrets=(), clock=None)
+    peers.send = send
+    answer = await Dispatcher([operation.handled_by(relay)]).perform(name, json.loads(arguments))
+    assert json.dumps(answer, separators=(",", ":")) == reply
+    assert sent == [(f'{{"operation":"{name}","arguments":{arguments}}}', operation.seconds)]
+
+
+def test_replies_of_older_and_newer_nodes():
+    assert calls.report(report="r").decode_reply({"full": True, "new": 1}) == calls.Reported(True, (), "", 0, None)
+    assert calls.take_off(shard=2, node="n", operator=0).decode_reply({"operator": 1}) == calls.TakingOff(1, None)
+    assert calls.policy_changed().decode_reply({"new": 1}) is None
+    assert calls.settings().decode_reply({"new": 1}) == {"new": 1}
+
+
+@pytest.mark.parametrize(
+    ("call", "definite"), [(calls.keyspaces(), True), (calls.split(shard=2, key=None, version=1), False)]
+)
+def test_a_malformed_reply_is_like_a_lost_one(call, definite):
+    with pytest.raises(Unavailable, match="malformed reply") as raised:
+        call.decode_reply({})
+    assert raised.value.definite == definite
+
+
+async def test_wrong_arguments_are_refused_and_a_handlers_bug_is_not_mistaken_for_them():
+    async def broken(*, shard, node, conf):
+        raise TypeError("a bug")
+
+    dispatcher = Dispatcher([calls.remove_replica.handled_by(broken)])
+    for arguments in {"shard": 2}, {"shard": "2", "node": "n"}, {"shard": 2, "node": "n", "new": 1}:
+        with pytest.raises(Invalid, match=r"^wrong arguments for remove_replica: "):
+            await dispatcher.perform("remove_replica", arguments)
+    with pytest.raises(Invalid, match=r"^there is no operation 'new'$"):
+        await dispatcher.perform("new", {})
+    with pytest.raises(TypeError, match="a bug"):
+        await dispatcher.perform("remove_replica", {"shard": 2, "node": "n"})
+
+
+async def test_a_node_serves_every_operation():
+    async with secured() as api:
+        for name in OPERATIONS.keys() - {"etcd_urls"}:  # only with an etcd listener
+            with pytest.raises(Invalid, match="wrong arguments"):
+                await api.cluster.nodes["n1"].admin.perform(name, {"new": 1})
