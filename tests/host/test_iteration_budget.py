@@ -14,7 +14,7 @@ from kvstore.host import core as host_core_module
 from kvstore.host.core import Effects, HostCore
 from kvstore.operations import DeleteRange, Found, Put, RangeDeleted
 from kvstore.replica import proposals as proposals_module
-from kvstore.replica import replica as replica_module
+from kvstore.replica import read_path
 from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, World, simulated
 
@@ -118,7 +118,7 @@ async def test_a_range_counts_by_its_keys(turns: list[int], monkeypatch: pytest.
 @simulated
 async def test_reads_that_take_long_are_answered_turn_by_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scans of many callers share a round: whoever has been answered need not wait for the others."""
-    monkeypatch.setattr(replica_module, "SERVE_SECONDS_MAX", -1.0)
+    monkeypatch.setattr(read_path, "SERVE_SECONDS_MAX", -1.0)
     async with World(nodes=1) as world:
         node = await world.leader()
         assert isinstance(await node.put(b"k", b"v"), Results)
