@@ -49,6 +49,7 @@ from kvstore.api.rest.rendered import (
 from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.metrics import Metrics
+from kvstore.base.tasks import Tasks
 from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.router.attempts import settles
 from kvstore.service.authenticator import Authenticator
@@ -128,7 +129,7 @@ class DataPath:
         self._fatal = fatal
         self._end = HeadEnd()
         self._now = now
-        self._tasks: set[asyncio.Task[None]] = set()  # retries through the router
+        self._tasks = Tasks()  # retries through the router
 
     def begin(self, message: ScannedRequest, send: Send, transport: asyncio.BaseTransport | None = None) -> bool:
         """Try to accept a request. If this returns True, `send` gets the response, possibly synchronously."""
@@ -201,9 +202,7 @@ class DataPath:
         if settles(answer, repeatable=type(request.operation) is Get or bool(request.session.id)):
             self._finish(request, answer)
             return
-        task = asyncio.get_running_loop().create_task(self._retry(request, answer))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._retry(request, answer))
 
     async def _retry(self, request: KeyRequest, answer: Results | Refused) -> None:
         """Retry through the router, as a non-leader would."""
