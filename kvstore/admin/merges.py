@@ -43,7 +43,6 @@ class MergeAdmin:
         self._node = node
         self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
         self._freezing: set[int] = set()  # sources whose task starts once they are frozen
-        host.on_frozen = self._resume_frozen
         self.handlers = [
             calls.merge.handled_by(self._merge_here),
             calls.merge_target.handled_by(self._target_here),
@@ -105,7 +104,7 @@ class MergeAdmin:
             raise Conflict(f"the merge of shard {shard} into shard {target} was rolled back; try again")
         return {"shard": target, "absorbed": shard}
 
-    def _resume_frozen(self) -> None:
+    def resume_frozen(self) -> None:
         """Start a task for each frozen shard that is led here and has none."""
         for group, replica in self._host.core.frozen.items():
             if group not in self._tasks and group not in self._freezing and replica.leads is not None:

@@ -12,6 +12,7 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.host.driver import HostDriver
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.replica.environment import KeyspaceSettings
 
 REPORT_SECONDS = 3.0
 
@@ -33,7 +34,7 @@ class Retention:
             for number, one in policy.tenants.items()
         }
         known[SYSTEM_KEYSPACE] = None
-        self._host.environment.settings_of = lambda keyspace: known.get(keyspace, default)
+        self._host.environment.keyspace_settings = KeyspaceSettings(known, default)
 
     async def run(self) -> None:
         """Report a full disk to the leaders of the local replicas. A full node gives up its own leaderships."""

@@ -69,10 +69,15 @@ assert order(__version__) >= max(map(order, SINCE.values())), "SINCE names a ver
 class ClusterVersion:
     """This node's view of the lowest version that any member runs."""
 
-    def __init__(self, text: str = OLDEST, persist: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self,
+        text: str = OLDEST,
+        persist: Callable[[str], None] | None = None,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
         """`persist` stores each new version durably, so that a restart does not turn features off again."""
         self._persist = persist
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
         self._set(text)
 
     def learn(self, text: str) -> bool:
@@ -82,7 +87,7 @@ class ClusterVersion:
         if self._persist is not None:
             self._persist(text)
         self._set(text)
-        self.on_change()
+        self._on_change()
         return True
 
     def _set(self, text: str) -> None:

@@ -119,7 +119,7 @@ class HostCore:
         assert replica.group not in self.replicas
         self.replicas[replica.group] = replica
         self.hibernation.awake[replica.group] = replica
-        self.environment.upkeep_wanted[replica.group] = None
+        self.environment.work.upkeep_wanted[replica.group] = None
         self.mark(replica)
 
     def remove(self, group: int) -> Replica:
@@ -130,9 +130,9 @@ class HostCore:
         self.read_rounds.drop(group)
         self.gets.shards.drop(group)
         self.pacer.drop(group)
-        self.environment.held.pop(group, None)
-        self.environment.behind.pop(group, None)
-        self.environment.bulk_reading.pop(group, None)
+        self.environment.work.held.pop(group, None)
+        self.environment.work.behind.pop(group, None)
+        self.environment.work.bulk_reading.pop(group, None)
         self.leadership_changed = True
         self.changed_routes[group] = None
         self.peer_set.drop(group, self.environment.clock.boot_ms())
@@ -197,7 +197,7 @@ class HostCore:
 
     def _settle_stopped(self) -> None:
         """Handle replicas that stopped since the last tick, including outside an iteration, as during a read."""
-        stopped, self.environment.stopped = self.environment.stopped, []
+        stopped, self.environment.work.stopped = self.environment.work.stopped, []
         for group in stopped:
             replica = self.replicas.get(group)
             if replica is not None and replica.failed:
@@ -340,7 +340,7 @@ class HostCore:
     @property
     def has_work(self) -> bool:
         """Whether another iteration is needed."""
-        return bool(self.dirty or self.environment.behind or self.environment.bulk_reading)
+        return bool(self.dirty or self.environment.work.behind or self.environment.work.bulk_reading)
 
     # -- output ----------------------------------------------------------------------------------------------------
 
@@ -427,7 +427,7 @@ class HostCore:
             self.applier.apply(replica, ready)
             if replica.has_work:
                 self.mark(replica)
-        for group in list(self.environment.held):
+        for group in list(self.environment.work.held):
             self._resume_apply(effects, group)
         if committed:
             metrics.commits += committed
@@ -442,30 +442,30 @@ class HostCore:
         """Resume groups that ran out of budget, fairly. There may be hundreds, so those that this iteration cannot
         reach are not touched."""
         environment = self.environment
-        if not environment.behind:
+        if not environment.work.behind:
             return
-        waiting = [(group, self._keyspace_of(group)) for group in environment.behind]
+        waiting = [(group, self._keyspace_of(group)) for group in environment.work.behind]
         for group in self._turns.order(waiting, lambda: environment.apply_left):
             if not environment.may_apply():
                 break
-            environment.behind.pop(group, None)
+            environment.work.behind.pop(group, None)
             self._resume_apply(effects, group)
 
     def _serve_bulk_reads(self, effects: Effects) -> None:
         """Give the next slice to the keyspaces whose bulk reads have had the least time."""
         environment, perf = self.environment, self.environment.clock.perf
         environment.bulk_seconds_left = SLICE_SECONDS
-        if not environment.bulk_reading:
+        if not environment.work.bulk_reading:
             self._bulk_paused_at = None
             return
         if self._bulk_paused_at is not None:  # under load, iterations are long, and one slice each would starve them
             earned = BULK_READ_SHARE * (perf() - self._bulk_paused_at)
             environment.bulk_seconds_left = min(max(SLICE_SECONDS, earned), APPLY_SECONDS_MAX)
-        waiting = [(group, self._keyspace_of(group)) for group in environment.bulk_reading]
+        waiting = [(group, self._keyspace_of(group)) for group in environment.work.bulk_reading]
         for group in self._read_turns.order(waiting, lambda: int(environment.bulk_seconds_left * 1e6)):
             if environment.bulk_seconds_left <= 0:
                 break
-            del environment.bulk_reading[group]
+            del environment.work.bulk_reading[group]
             replica = self.replicas[group]
             read_path.serve_bulk(replica)
             effects.touched.append(replica)

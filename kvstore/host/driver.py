@@ -17,6 +17,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
 from functools import partial
+from typing import Protocol
 
 from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
 from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
@@ -45,6 +46,22 @@ APPLY_TURN = -1  # applying takes turns with long jobs like a keyspace of its ow
 TIMER_SECONDS_MIN = 0.001  # the resolution of the event loop's timers
 
 
+class HostObserver(Protocol):
+    """What the host reports to higher layers, at the end of an iteration: node/wiring."""
+
+    def on_leader_change(self) -> None:
+        """The shards led here have changed, or their descriptors or terms."""
+
+    def on_routes_change(self) -> None:
+        """`core.changed_routes` is not empty."""
+
+    def on_frozen(self) -> None:
+        """Called in every iteration while `core.frozen` is not empty."""
+
+    def on_peers_change(self) -> None:
+        """The peer set has gained a node."""
+
+
 class HostDriver:
     """Runs a HostCore on the current event loop. It is the node's PeerHandler."""
 
@@ -57,10 +74,7 @@ class HostDriver:
         self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
         self._slow_disk = SlowDisk(self.core, environment)
         self.on_fatal = on_fatal
-        self.on_leader_change: Callable[[], None] = lambda: None  # `core.leadership_changed` was set
-        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` is not empty
-        self.on_frozen: Callable[[], None] = lambda: None  # in every iteration while `core.frozen` is not empty
-        self.on_peers_change: Callable[[], None] = lambda: None  # the peer set gained a node
+        self._observer: HostObserver | None = None
         self._campaigns = CampaignScheduler(environment.rng)
         self._campaign_handle: asyncio.TimerHandle | None = None
         self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
@@ -84,6 +98,9 @@ class HostDriver:
     def attach(self, transport: PeerTransport) -> None:
         self._transport = transport
         self.snapshots.transport = transport
+
+    def report_to(self, observer: HostObserver) -> None:
+        self._observer = observer
 
     def start(self) -> None:
         """Load the stored replicas and start ticking."""
@@ -250,15 +267,17 @@ class HostDriver:
             leaders, self.core.leaders = self.core.leaders, {}
             for group, term in leaders.items():
                 self.snapshots.on_leader(group, term)
-        if self.core.leadership_changed:
-            self.core.leadership_changed = False
-            self.on_leader_change()
-        if self.core.changed_routes:
-            self.on_routes_change()
-        if self.core.frozen:
-            self.on_frozen()
-        if self.core.peer_set.grew:
-            self.on_peers_change()
+        if (observer := self._observer) is not None:
+            core = self.core
+            if core.leadership_changed:
+                core.leadership_changed = False
+                observer.on_leader_change()
+            if core.changed_routes:
+                observer.on_routes_change()
+            if core.frozen:
+                observer.on_frozen()
+            if core.peer_set.grew:
+                observer.on_peers_change()
         self._advance_reads()
         if self._watchers:
             self._wake_watchers()
@@ -268,7 +287,7 @@ class HostDriver:
         self._large_turn = None
         paused = self.environment.clock.perf() - paused_at
         self.environment.large_seconds_left = min(max(SLICE_SECONDS, paused), APPLY_SECONDS_MAX)
-        if self.environment.behind:
+        if self.environment.work.behind:
             self._run_iteration()
 
     def _arm_pace_timer(self) -> None:
@@ -355,7 +374,7 @@ class HostDriver:
             return
         with self._guard:
             self._send(self.core.on_durable(persisted))
-        if self._watchers or self.environment.held or self.core.frozen:  # these may wait for the disk
+        if self._watchers or self.environment.work.held or self.core.frozen:  # these may wait for the disk
             self.schedule_iteration()
         self._continue()
 

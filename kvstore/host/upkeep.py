@@ -47,7 +47,7 @@ class Upkeep:
         self._environment = environment
         self._replicas = replicas
         self._mark = mark
-        self._wanted = environment.upkeep_wanted
+        self._wanted = environment.work.upkeep_wanted
         self._turns: dict[int, dict[int, None]] = {}  # the groups to visit, by keyspace in turn order
         self._ticked_ms: int | None = None
         self._alarms: list[tuple[int, int]] = []  # a heap of (time, group)
@@ -83,7 +83,7 @@ class Upkeep:
         self._full_peers = {node: until for node, until in self._full_peers.items() if until > now_ms}
         conditions = (
             environment.cluster_version.text,
-            environment.settings_of,
+            environment.keyspace_settings,
             environment.disk_full,
             *self._full_peers,
         )

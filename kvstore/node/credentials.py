@@ -24,11 +24,11 @@ class Credentials:
         self._subscribers: list[Callable[[Sequence[bytes]], None]] = []
         self._authenticator: Authenticator | None = None
 
-    def begin(self, version: ClusterVersion) -> None:
-        """Follow the cluster version of a new start, and drop the subscribers of a failed one."""
+    def begin(self, persist: Callable[[str], None]) -> ClusterVersion:
+        """Return the cluster version of a new start, which the secrets follow. Drop the subscribers of a failed one."""
         self._subscribers.clear()
-        self._version = version
-        version.on_change = lambda: self.set_secrets(self._configured)
+        self._version = ClusterVersion(persist=persist, on_change=lambda: self.set_secrets(self._configured))
+        return self._version
 
     def subscribe(self, *subscribers: Callable[[Sequence[bytes]], None]) -> None:
         """Call each with the secrets now, and after every change."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from typing import Protocol
 
 from aiohttp import web
 
@@ -38,6 +39,14 @@ ANNOUNCE_SECONDS = 0.01  # coalesces the changes of simultaneous elections
 LEAVE_SECONDS_MAX = 0.5
 
 
+class GossipObserver(Protocol):
+    def on_members(self) -> None:
+        """The result of `NodeGossip.alive` has changed."""
+
+    def on_address(self) -> None:
+        """Gossip has added or changed an entry of `environment.addresses`."""
+
+
 class NodeGossip:
     """One node's gossip. `start` once the groups run, `leave` after the leaderships were handed over."""
 
@@ -61,8 +70,8 @@ class NodeGossip:
         self._announced: dict[int, tuple[int, ShardDescriptor, Hint]] = {}  # by group; with the term
         settings = settings_of(config)
         self.hints = LeaderHints(identity.node, settings=settings)
-        self.on_members: Callable[[], None] = lambda: None  # the result of `alive` changed
-        self.on_address: Callable[[], None] = lambda: None  # environment.addresses changed
+        self._observer: GossipObserver | None = None
+        self._running = False
         me = Member(
             node=identity.node,
             name=config.name,
@@ -90,6 +99,10 @@ class NodeGossip:
         except Invalid as error:
             raise StartRefused(f"{error.message} Check --name and --labels.") from None
 
+    def report_to(self, observer: GossipObserver) -> None:
+        """Call before serving `routes`, through which the first members may arrive."""
+        self._observer = observer
+
     def routes(self) -> list[web.RouteDef]:
         return self.driver.routes()
 
@@ -97,14 +110,14 @@ class NodeGossip:
         self.driver.add_gauges(self._environment.metrics)
         self._environment.metrics.add_gauge("kvstore_gossip_hints", self.hints.counts)
         self.driver.start()
-        self._host.on_leader_change = self._on_leader_change
-        self._on_leader_change()
+        self._running = True
+        self.on_leader_change()
 
     async def leave(self) -> None:
         await self.driver.leave(LEAVE_SECONDS_MAX)
 
     async def close(self) -> None:
-        self._host.on_leader_change = lambda: None
+        self._running = False
         if self._announcing is not None:
             self._announcing.cancel()
         await self.driver.close()
@@ -114,8 +127,8 @@ class NodeGossip:
 
     # -- outgoing
 
-    def _on_leader_change(self) -> None:
-        if self._announcing is None:
+    def on_leader_change(self) -> None:
+        if self._running and self._announcing is None:
             loop = asyncio.get_running_loop()
             self._announcing = loop.call_later(ANNOUNCE_SECONDS, self._announce)
 
@@ -153,9 +166,10 @@ class NodeGossip:
             self._forget(event.node)
         if not isinstance(event, MemberChanged):
             return
+        assert self._observer is not None
         old, new = event.old, event.new
         if old is None or old.is_gone != new.is_gone or old.address != new.address:
-            self.on_members()
+            self._observer.on_members()
         if old is None or old.state != new.state or _starts(old) != _starts(new):
             logger.info(
                 "member %s (node %s at %s, incarnation %d) is %s",
@@ -166,17 +180,17 @@ class NodeGossip:
                 new.state.name.lower(),
             )
         if not new.is_gone:
-            self._learn(new)
+            self._learn(new, self._observer)
         elif new.state == MemberState.DEAD and self.driver.member(new.node) == new:
             self._take_for_dead(new)
 
-    def _learn(self, member: Member) -> None:
+    def _learn(self, member: Member, observer: GossipObserver) -> None:
         """Record the member's name and address, which change only with a higher incarnation."""
         addresses = self._environment.addresses
         place = NodeAddress(member.name, member.address)
         if addresses.get(member.node) != place:
             addresses[member.node] = place
-            self.on_address()
+            observer.on_address()
 
     def _forget(self, node: str) -> None:
         """Drop the address of a node that has been gone for a day. Its member record, if any, restores it."""

@@ -16,7 +16,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,7 +32,6 @@ from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
 from kvstore.base.tasks import Tasks
-from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
@@ -46,7 +45,7 @@ from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
-from kvstore.node.modules import start_modules
+from kvstore.node.wiring import NodeEvents, start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
@@ -209,13 +208,14 @@ class Node:
 
         self._gossip = gossip = self.make_gossip(identity, environment, host, transport, endpoint)
         shard_map = ShardMap(host.core)
-        host.on_routes_change = shard_map.touch
+        environment.attach_routes(shard_map)
         shard_map.attach(gossip.hints, gossip.alive)
-        gossip.on_members = shard_map.on_members
         router = self._make_router(environment, host, shard_map, peers, stores, started_ms)
         placement_service = self._make_placement_service(environment, host, transport, stores)
         coordinator = self._make_coordinator(environment, host, transport, placement_service)
-        host.on_peers_change = gossip.on_address = coordinator.connect
+        events = NodeEvents(gossip, shard_map, placement_service, coordinator, self.admin.merges)
+        host.report_to(events)
+        gossip.report_to(events)
         host.attach(transport)
         host.start()
         self.exits.push_async_callback(host.close)
@@ -228,7 +228,6 @@ class Node:
         await self._serve(service, router, peers, routes, identity.cluster)
         gossip.start()
         self.exits.push_async_callback(gossip.close)
-        host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
         host.campaign_if_alone()
         add_host_gauges(self.metrics, host)
         add_storage_gauges(self.metrics, stores.log, stores.state, stores.space)
@@ -384,7 +383,7 @@ class Node:
         return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull)
 
     def make_forwarder(self) -> Forwarder:
-        return Forwarder(dialer=self._dialer, timeout_scale=self.config.timeout_scale)
+        return Forwarder(dialer=self._dialer, timeout_scale=self.config.timeout_scale, signer=self._authenticator)
 
     # -- wiring
 
@@ -399,10 +398,9 @@ class Node:
             metrics=self.metrics,
             log_store=stores.log,
             state_store=stores.state,
+            cluster_version=self._credentials.begin(stored.set_cluster_version),
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
-        environment.cluster_version = ClusterVersion(persist=stored.set_cluster_version)
-        self._credentials.begin(environment.cluster_version)
         return environment
 
     def _make_router(
@@ -416,6 +414,9 @@ class Node:
     ) -> ShardRouter:
         """Build the router and the administration on top of it."""
         assert self._identity is not None
+        policy = PolicyCache(stores.policy_file, self._identity.current.cluster)
+        self._authenticator = Authenticator(self.config, policy, self.clock, self.metrics)
+        self._credentials.attach(self._authenticator)
         forwarder = self.make_forwarder()
         self.exits.push_async_callback(forwarder.close)
         router = ShardRouter(host, environment, shard_map, forwarder)
@@ -428,13 +429,8 @@ class Node:
             founders=self._identity.current.founders,
             gossip=self.gossip.driver,
             started_ms=started_ms,
-            policy=PolicyCache(stores.policy_file, self._identity.current.cluster),
+            policy=policy,
         )
-        self._authenticator = authenticator = Authenticator(
-            self.config, self.admin.policy.cache, self.clock, self.metrics
-        )
-        self._credentials.attach(authenticator)
-        forwarder.sign = authenticator.peer_signature
         return router
 
     def _make_service(self, environment: Environment, host: HostDriver, router: ShardRouter, cluster: str) -> Service:
@@ -561,8 +557,3 @@ class Node:
 
     async def wait_stopped(self) -> None:
         await self._stopped.wait()
-
-
-def _call_each(functions: Sequence[Callable[[], None]]) -> None:
-    for function in functions:
-        function()

@@ -57,7 +57,7 @@ class Applier:
             while committed:
                 large = len(committed[0].data) > LARGE_ENTRY_BYTES
                 if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
-                    environment.behind[replica.group] = None
+                    environment.work.behind[replica.group] = None
                     break
                 began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, committed[0]):
@@ -136,7 +136,7 @@ class Applier:
                 replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
         replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms)
-        environment.upkeep_wanted[replica.group] = None
+        environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
         if timers.changed or timers.measured:
             replica.countdown.follow()

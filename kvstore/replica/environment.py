@@ -1,14 +1,17 @@
 """The node-wide services that replicas share: clocks, stores, configuration, addresses and the apply budget.
 
-Invariant: the environment holds no replicas. A replica asks for the host's attention by recording its group id.
+Invariant: the environment holds no replicas. A replica asks for the host's attention by putting its group id on one of
+           the `WorkLists`.
+Invariant: it calls higher layers only through `RouteTable` and `Sweeper`. A host also runs without them.
 """
 
 from __future__ import annotations
 
 import random
 from collections import UserDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 import msgspec
 
@@ -36,21 +39,75 @@ class NodeAddress:
     address: str  # HOST:PORT
 
 
+class RouteTable(Protocol):
+    """The node's knowledge of all shards: router/shard_map."""
+
+    def find_routes(self, keyspace: int, keys: Sequence[bytes]) -> tuple[Route, ...]:
+        """The last known routes of the shards that hold the user keys."""
+
+    def on_address(self, node: str) -> None:
+        """The node's name or address was added, changed or removed."""
+
+
+class Sweeper(Protocol):
+    """Deletes the keys of an ended lease from all shards: service/lease_sweeper."""
+
+    def request(self, keyspace: int, lease: int, done: Callable[[], None]) -> None:
+        """Calls `done` after the attempt, whether or not it succeeded."""
+
+
 class NodeAddresses(UserDict[str, NodeAddress]):
-    """Last known addresses by node id. Every change calls `on_change`."""
+    """Last known addresses by node id."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.on_change: Callable[[str], None] = lambda node: None
+        self._routes: RouteTable | None = None
+
+    def report_to(self, routes: RouteTable) -> None:
+        self._routes = routes
 
     def __setitem__(self, node: str, place: NodeAddress) -> None:
         if self.data.get(node) != place:
             self.data[node] = place
-            self.on_change(node)
+            self._report(node)
 
     def __delitem__(self, node: str) -> None:
         del self.data[node]
-        self.on_change(node)
+        self._report(node)
+
+    def _report(self, node: str) -> None:
+        if self._routes is not None:
+            self._routes.on_address(node)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class KeyspaceSettings:
+    """The settings that each keyspace's shards should use, under one version of the policy."""
+
+    known: Mapping[int, Settings | None] = field(default_factory=dict)
+    default: Settings | None = None
+
+    def of(self, keyspace: int) -> Settings | None:
+        """None means that the shards keep the settings they have."""
+        return self.known.get(keyspace, self.default)
+
+
+@dataclass(slots=True)
+class WorkLists:
+    """Ids of the groups that need attention, in order of arrival. A dict serves as an ordered set."""
+
+    stopped: list[int] = field(default_factory=list)
+    """The replica has stopped. Filled by `Replica.fail`; drained by host/core."""
+    held: dict[int, None] = field(default_factory=dict)
+    """A CommitMerge waits for the local source. Filled and drained by `Replica.note_held`; host/core retries them."""
+    behind: dict[int, None] = field(default_factory=dict)
+    """Out of budget in this iteration. Filled by apply and read_path; drained by host/core."""
+    bulk_reading: dict[int, None] = field(default_factory=dict)
+    """Bulk reads wait for a turn. Filled by read_path; drained by host/core."""
+    upkeep_wanted: dict[int, None] = field(default_factory=dict)
+    """Timers or settings need a check. Filled by whatever changes them; drained by host/upkeep."""
+    unresolved: dict[int, None] = field(default_factory=dict)
+    """May have locks or commit records. Filled by `Replica.note_locks`; drained by service/commit/resolver."""
 
 
 class Instant(msgspec.Struct, frozen=True, gc=False):
@@ -59,10 +116,6 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
     wall_ms: int
     boot_ms: int
     perf: float
-
-
-def _no_routes(_keyspace: int, _keys: Sequence[bytes]) -> tuple[Route, ...]:
-    return ()
 
 
 @dataclass(slots=True)
@@ -75,30 +128,29 @@ class Environment:
     metrics: Metrics
     log_store: LogStore
     state_store: StateStore
-    addresses: NodeAddresses = field(default_factory=NodeAddresses)
+
+    # What the node knows
+    addresses: NodeAddresses = field(default_factory=NodeAddresses)  # from node/gossip and the member records
+    keyspace_settings: KeyspaceSettings = field(default_factory=KeyspaceSettings)  # replaced by admin/retention
     deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
-    disk_full: bool = False
+    disk_full: bool = False  # see node/full_disk
     disk_slow: bool = False  # now or recently; see host/slow_disk
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
     """A real node starts at the oldest version until the placement driver reports one. The default is this version."""
-    stopped: list[int] = field(default_factory=list)  # groups whose replica has stopped; drained by the host
-    flush_wanted: bool = False  # flush at the next tick, because something is waiting for it
-    held: dict[int, None] = field(default_factory=dict)  # groups whose CommitMerge waits for the local source
-    apply_left: int = 0  # operations or changed keys left in this iteration's budget
-    apply_until: float = 0.0  # end of this iteration's time budget, by `clock.perf`
-    large_seconds_left: float = SLICE_SECONDS  # for applying large entries; the driver refills it after a pause
-    behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
-    backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
-    bulk_reading: dict[int, None] = field(default_factory=dict)  # groups whose bulk reads wait for a turn
+
+    # What waits for the host
+    work: WorkLists = field(default_factory=WorkLists)
+    flush_wanted: bool = False  # set by anything that waits for a flush; host/flush starts one at the next tick
+
+    # Budgets, which replicas spend and the host refills
+    apply_left: int = 0  # operations or changed keys left in this iteration
+    apply_until: float = 0.0  # end of this iteration's time, by `clock.perf`
+    large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
-    find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
-    """(keyspace, user keys) -> the last known routes of the shards that hold them."""
-    settings_of: Callable[[int], Settings | None] = lambda keyspace: None
-    """What a keyspace's shards should use; None = leave them alone. Replaced whenever the policy changes."""
-    upkeep_wanted: dict[int, None] = field(default_factory=dict)  # groups that host/upkeep should visit, in order
-    unresolved: dict[int, None] = field(default_factory=dict)  # groups that may have locks or commit records
-    sweep_lease: Callable[[int, int, Callable[[], None]], None] = lambda keyspace, lease, done: done()
-    """`LeaseSweeper.request`, once the node's service has started."""
+    backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
+
+    _routes: RouteTable | None = field(default=None, init=False)
+    _sweeper: Sweeper | None = field(default=None, init=False)
     long_work: LongWork = field(init=False)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)
@@ -107,6 +159,23 @@ class Environment:
         self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock)
+
+    def attach_routes(self, routes: RouteTable) -> None:
+        self._routes = routes
+        self.addresses.report_to(routes)
+
+    def attach_sweeper(self, sweeper: Sweeper | None) -> None:
+        self._sweeper = sweeper
+
+    def find_routes(self, keyspace: int, keys: Sequence[bytes]) -> tuple[Route, ...]:
+        return () if self._routes is None else self._routes.find_routes(keyspace, keys)
+
+    def sweep_lease(self, keyspace: int, lease: int, done: Callable[[], None]) -> None:
+        """Without a sweeper, the attempt ends at once and the lease clock repeats it later."""
+        if self._sweeper is None:
+            done()
+        else:
+            self._sweeper.request(keyspace, lease, done)
 
     def instant(self) -> Instant:
         clock = self.clock

@@ -39,7 +39,7 @@ def check_features(
         return None
     longest = max(map(traits.longest_key, unusual))
     if longest > KEY_BYTES_MAX:
-        known = (state.settings, environment.settings_of(state.descriptor.keyspace))
+        known = (state.settings, environment.keyspace_settings.of(state.descriptor.keyspace))
         if not any(settings is not None and settings.long_keys for settings in known):
             message = (
                 f"a key or range bound has {longest} bytes; at most {KEY_BYTES_MAX} are allowed, "

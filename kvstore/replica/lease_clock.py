@@ -193,7 +193,7 @@ class LeaseClock:
 
         def done() -> None:  # after a successful sweep the timer is no longer taken, and this has no effect
             self.countdown.queue.put_back([running], environment.clock.boot_ms() + SWEEP_RETRY_MS)
-            environment.upkeep_wanted[self._state.group] = None
+            environment.work.upkeep_wanted[self._state.group] = None
 
         environment.sweep_lease(self._state.descriptor.keyspace, lease_id(key), done)
 

@@ -44,7 +44,7 @@ class Maintainer:
 
         def reply(_: Answer) -> None:
             self._pending.remove(kind)
-            self._environment.upkeep_wanted[group] = None
+            self._environment.work.upkeep_wanted[group] = None
             done()
 
         command = Maintain.of(state.descriptor.version, [step])
@@ -65,7 +65,7 @@ class Maintainer:
 
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard or update its settings, if needed. Return whether that staged a step."""
-        wanted, current = self._environment.settings_of(state.descriptor.keyspace), state.settings
+        wanted, current = self._environment.keyspace_settings.of(state.descriptor.keyspace), state.settings
         if wanted is None:
             return False
         if state.rules < RULES_0_4 and self._environment.cluster_version.allows(Feature.FAIRNESS):

@@ -161,7 +161,7 @@ def serve_confirmed(replica: Replica) -> None:
         if not reads.may_serve(state.applied_index):
             return
         if environment.clock.perf() > until:
-            environment.behind[replica.group] = None
+            environment.work.behind[replica.group] = None
             return
 
 
@@ -182,8 +182,8 @@ def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:
         _shed_read(replica, request)
     else:
         replica.bulk_reads.add(request, age_ms)
-        if environment.bulk_reading:
-            environment.bulk_reading[replica.group] = None
+        if environment.work.bulk_reading:
+            environment.work.bulk_reading[replica.group] = None
         else:
             serve_bulk(replica)
 
@@ -200,7 +200,7 @@ def serve_bulk(replica: Replica) -> None:
             replica.mark_corrupt(error)  # also refuses the waiting requests
         environment.bulk_seconds_left -= environment.clock.perf() - began
     if bulk.queue:
-        environment.bulk_reading[replica.group] = None
+        environment.work.bulk_reading[replica.group] = None
 
 
 def _finish_bulk(replica: Replica, read: BulkRead) -> None:

@@ -417,15 +417,15 @@ class Replica:
         if not held:
             if self._held_at_ms >= 0:
                 self._held_at_ms = -1
-                self.environment.held.pop(self.group, None)
+                self.environment.work.held.pop(self.group, None)
         elif self._held_at_ms < 0:
             self._held_at_ms = self.environment.clock.boot_ms()
-            self.environment.held[self.group] = None
+            self.environment.work.held[self.group] = None
 
     def note_locks(self) -> None:
         """Notify the resolver if the state has locks or commit records."""
         if self.state is not None and self.state.locks.size:
-            self.environment.unresolved[self.group] = None
+            self.environment.work.unresolved[self.group] = None
 
     def learn_membership(self) -> None:
         state = self.state
@@ -480,7 +480,7 @@ class Replica:
         self.note_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
         self.lease_clock = LeaseClock(state, self.environment)
-        self.environment.upkeep_wanted[self.group] = None
+        self.environment.work.upkeep_wanted[self.group] = None
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
         self.learn_membership()
 
@@ -489,7 +489,7 @@ class Replica:
     def fail(self, reason: str) -> None:
         """Stop this replica. The node and its other replicas keep running."""
         logger.error("group %d: the replica is stopped: %s", self.group, reason)
-        self.environment.stopped.append(self.group)
+        self.environment.work.stopped.append(self.group)
         self.stop(f"this replica was stopped: {reason}", reason=reason)
 
     def mark_corrupt(self, error: DamagedRecord) -> None:

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import aiohttp
 import msgspec
@@ -122,10 +122,17 @@ class Link:
         await asyncio.gather(self.reader, return_exceptions=True)
 
 
+class Signer(Protocol):
+    def peer_signature(self, path: str, /) -> str:
+        """The value of SIGNATURE_HEADER for a request to this path."""
+
+
 class Forwarder:
     """Links to other nodes by HOST:PORT, opened when needed."""
 
-    def __init__(self, *, dialer: PeerDialer = PLAINTEXT, timeout_scale: float = 1.0) -> None:
+    def __init__(
+        self, *, dialer: PeerDialer = PLAINTEXT, timeout_scale: float = 1.0, signer: Signer | None = None
+    ) -> None:
         self.timeout_scale = timeout_scale
         self._dialer = dialer
         self._session: aiohttp.ClientSession | None = None
@@ -133,7 +140,7 @@ class Forwarder:
         self._opening: dict[str, asyncio.Future[Link | str]] = {}  # resolves to the link, or to why there is none
         self.tasks = Tasks()  # ended by `close`
         self._closed = False
-        self.sign: Callable[[str], str] = lambda path: UNSIGNED  # the value of SIGNATURE_HEADER
+        self._signer = signer
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
@@ -191,6 +198,7 @@ class Forwarder:
         self._opening.pop(address).set_result(outcome)
 
     async def _open(self, address: str) -> Link:
+        signature = UNSIGNED if self._signer is None else self._signer.peer_signature("/v1/stream")
         if self._session is None:
             connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)  # one per node
             self._session = aiohttp.ClientSession(connector=connector, middlewares=[record_response])
@@ -198,7 +206,7 @@ class Forwarder:
         socket = await self._session.ws_connect(
             self._dialer.url(address, "/v1/stream"),
             ssl=self._dialer.ssl,
-            headers={PEER_HEADER: "1", SIGNATURE_HEADER: self.sign("/v1/stream")},
+            headers={PEER_HEADER: "1", SIGNATURE_HEADER: signature},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
             autoping=False,  # the channel answers pings, and must see pongs

@@ -43,7 +43,6 @@ from kvstore.operations.two_phase import Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
-from kvstore.replica.routes import routes_of_keys
 from kvstore.router.attempts import error_of, in_doubt, locked, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
 from kvstore.router.local import overloaded, queue_read, stage_write
@@ -67,7 +66,6 @@ class ShardRouter:
         self._map = shard_map
         self._forwarder = forwarder
         self._relay = Relay(shard_map, forwarder, self._limits)
-        environment.find_routes = self._find_routes
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)
         self.keyspaces = shard_map.keyspaces
@@ -130,9 +128,6 @@ class ShardRouter:
     def after_iteration(self, callback: Callable[[], None]) -> None:
         self._host.after_iteration(callback)
 
-    def _find_routes(self, keyspace: int, keys: Sequence[bytes]) -> tuple[Route, ...]:
-        return routes_of_keys(keys, partial(self._map.find, keyspace))
-
     def _redirect(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
         """Refuse with the current routes of the frame's keys. The shard that it names may have been merged away."""
         named = self._map.get(frame.shard)
@@ -141,7 +136,7 @@ class ShardRouter:
             return refusal(frame.id, Code.NOT_FOUND, "the keyspace was deleted")
         routes: tuple[Route, ...] = ()
         if keyspace != SYSTEM_KEYSPACE:
-            routes = self._find_routes(keyspace, list(map(ops.first_key, operations)))
+            routes = self._map.find_routes(keyspace, list(map(ops.first_key, operations)))
             if named is not None and named not in routes:
                 routes = (*routes, named)
         return refusal(frame.id, Code.STALE_ROUTE, "this node has no replica of that shard", routes=routes)

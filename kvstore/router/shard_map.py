@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -39,6 +40,7 @@ from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.host.core import HostCore
 from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.replica.environment import NodeAddress
+from kvstore.replica.routes import routes_of_keys
 
 WATCHERS_MAX = CONNECTIONS_MAX
 WAKE_SECONDS = 0.02  # coalesces the changes of simultaneous elections
@@ -78,7 +80,7 @@ class Routing:
 
 
 class ShardMap:
-    """All shards that this node knows of."""
+    """All shards that this node knows of. Implements `environment.RouteTable`."""
 
     def __init__(self, core: HostCore) -> None:
         environment = core.environment
@@ -108,7 +110,6 @@ class ShardMap:
         self.keyspaces.on_change = self.on_members  # keyspace names travel with the routes
         self.keyspaces.on_delete = self._on_delete
         core.changed_routes |= dict.fromkeys(core.replicas)
-        environment.addresses.on_change = self._on_address
 
     # -- updates
 
@@ -140,7 +141,7 @@ class ShardMap:
         """Hide an unreachable leader for DENIED_MS."""
         self._denied[shard] = (address, self._environment.clock.boot_ms() + DENIED_MS)
 
-    def _on_address(self, node: str) -> None:
+    def on_address(self, node: str) -> None:
         self._renamed[node] = None
         self._nodes_stale = True
         self.touch()
@@ -205,6 +206,9 @@ class ShardMap:
         self._refresh()
         known = self._table.find(keyspace_prefix(keyspace) + key)
         return None if known is None or keyspace == SYSTEM_KEYSPACE else self._without_denied(self._routes[known.id])
+
+    def find_routes(self, keyspace: int, keys: Sequence[bytes]) -> tuple[Route, ...]:
+        return routes_of_keys(keys, partial(self.find, keyspace))
 
     def get(self, shard: int) -> Route | None:
         """The route of a shard, one of the system keyspace, too."""

@@ -36,6 +36,8 @@ PAUSES_SECONDS = (0.005, 0.02, 0.1)  # between attempts to delete the home shard
 
 
 class LeaseSweeper:
+    """Implements `environment.Sweeper`."""
+
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # by keyspace; one per sweep timer
@@ -45,11 +47,11 @@ class LeaseSweeper:
     async def run(self) -> None:
         """Accept requests until cancelled. The host stops later, and must not start tasks in between."""
         environment = self._shards.environment
-        idle, environment.sweep_lease = environment.sweep_lease, self.request
+        environment.attach_sweeper(self)
         try:
             await asyncio.Event().wait()
         finally:
-            environment.sweep_lease = idle
+            environment.attach_sweeper(None)
 
     def request(self, keyspace: int, lease: int, done: Callable[[], None]) -> None:
         """Calls `done` after the attempt, whether or not it succeeded."""

@@ -15,6 +15,7 @@ from kvstore.operations.two_phase import Forget
 from kvstore.replica import backlog as backlog_module
 from kvstore.replica.admission import WINDOW_FIRST
 from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog
+from kvstore.replica.environment import KeyspaceSettings
 from kvstore.router.local import overloaded
 from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
@@ -33,7 +34,7 @@ def is_shed(future):
 
 async def leader_with_lease(world):
     leader = await world.leader()
-    leader.environment.settings_of = lambda keyspace: Settings(1, 60_000, MIB)
+    leader.environment.keyspace_settings = KeyspaceSettings(default=Settings(1, 60_000, MIB))
     assert (await leader.mutate(GrantLease(0, 7, 60_000))).results == [60_000]
     return leader
 

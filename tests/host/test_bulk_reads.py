@@ -56,7 +56,7 @@ def test_small_reads_and_short_frames_pass_a_long_frame(mode, staleness_ms, monk
             assert len(executed) < 20
             first, *counts, last = (await long).results
             assert (first.value, [one.count for one in counts], last) == (b"v", [1] * 200, None)
-            assert (node.replica.bulk_reads.cost, node.environment.bulk_reading) == (0, {})
+            assert (node.replica.bulk_reads.cost, node.environment.work.bulk_reading) == (0, {})
 
     scenario()
 

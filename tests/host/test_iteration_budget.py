@@ -68,7 +68,7 @@ async def test_what_a_turn_leaves_is_executed_in_the_next_ones(
             found = node.replica.state.get(b"last")
             assert isinstance(found, Found)
             assert found.value == b"%d" % (WRITES - 1)
-            assert not node.environment.behind
+            assert not node.environment.work.behind
     assert max(turns) < BOUND + 2, "one entry may go over the bound"
     assert turns.count(BOUND) > 3, "the bound was met"
 

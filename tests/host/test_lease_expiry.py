@@ -194,7 +194,7 @@ async def test_keyspaces_take_turns_in_upkeep(monkeypatch):
 
         await asyncio.sleep(1)
         monkeypatch.setattr(upkeep, "_visit", visit)
-        leader.environment.upkeep_wanted.update(dict.fromkeys([*range(CHILD + 100, CHILD + 108), FIRST_MORE]))
+        leader.environment.work.upkeep_wanted.update(dict.fromkeys([*range(CHILD + 100, CHILD + 108), FIRST_MORE]))
         await world.until(lambda: len(visited) >= 9)
         assert visited.index(FIRST_MORE) == 1
 

@@ -111,7 +111,7 @@ async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing()
         assert state.history.size
         await asyncio.sleep(8)
         assert (state.history.size, state.timers.elapsed, leader.replica.raw.asleep) == (0, (), True)
-        assert not leader.environment.upkeep_wanted
+        assert not leader.environment.work.upkeep_wanted
         assert not leader.host.core.upkeep._alarms
 
 

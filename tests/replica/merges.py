@@ -21,7 +21,7 @@ class MergingNode:
         self.mergers = mergers
         self.node = node
         self.host = node.host
-        self.admin = MergeAdmin(node.host, self)
+        self.admin = node.events.merges = MergeAdmin(node.host, self)
         self.dispatcher = Dispatcher(self.admin.handlers)
 
     def serves(self, node: SimNode) -> bool:

@@ -117,7 +117,7 @@ async def test_a_new_leader_has_the_locks_and_resolves_them_on_a_full_disk() -> 
         old.host.mark(old.replica)
         leader = await world.leader(among=world.others(old))
         assert put.result().results == [LOCKED]
-        assert SHARD in leader.environment.unresolved
+        assert SHARD in leader.environment.work.unresolved
         leader.environment.disk_full = True
         refused, resolved = lock(leader, 4), commit(leader, 5)
         assert ((await refused).code, len((await resolved).results[0].receipts)) == (Code.DISK_FULL, 1)
@@ -138,7 +138,7 @@ async def test_a_raft_snapshot_carries_locks_pending_writes_and_aborts(monkeypat
         await asyncio.sleep(5)
         await late.boot()
         await world.until(lambda: late.environment.metrics.snapshots_installed == 1)
-        assert SHARD in late.environment.unresolved
+        assert SHARD in late.environment.work.unresolved
         await asyncio.sleep(1)
         leader.replica.transfer_away(but=[other.replica.replica_id])
         leader.host.mark(leader.replica)

@@ -389,7 +389,7 @@ async def test_a_source_that_can_not_be_had_is_healed_by_a_snapshot_of_the_whole
         hand_over = follower.host.core.applier.hand_over
         follower.host.core.applier.hand_over = lambda target, commit, index: None
         await mergers.merge(SHARD, CHILD)
-        await world.until(lambda: SHARD in follower.environment.held)
+        await world.until(lambda: SHARD in follower.environment.work.held)
         await fill(leader, b"x", version=3)
         await world.until(lambda: follower.environment.metrics.snapshots_installed >= 1, seconds=60)
         follower.host.core.applier.hand_over = hand_over
@@ -416,7 +416,7 @@ async def test_a_source_that_lost_its_state_is_cleared_away_by_a_snapshot_of_the
             image = leader.states.shards()[CHILD]
             follower.states.install_begin(SnapshotHeader(CHILD, image, start, end), lambda: None)
             mergers.delayed = set()
-            await world.until(lambda: SHARD in follower.environment.held)
+            await world.until(lambda: SHARD in follower.environment.work.held)
             await fill(leader, b"x", version=3)
             await world.until(lambda: follower.environment.metrics.snapshots_installed >= 1, seconds=60)
         await assert_whole(world, 3, a=b"old", y=b"old", x39=b"v" * 100)

@@ -176,7 +176,7 @@ class MergeStorm(Storm):
         self.tell_who_is_over()
         self.read_all()
         hosts = [node.host for node in self.world.nodes.values()]
-        waits = any(host.core.frozen or host.environment.held for host in hosts)
+        waits = any(host.core.frozen or host.environment.work.held for host in hosts)
         failed = any(replica.failed for host in hosts for replica in host.core.replicas.values())
         return not waits and not failed and super().settled()
 

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from jepsen.sim.loop import simulated as simulated
+from kvstore.admin.merges import MergeAdmin
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.metrics import Metrics
@@ -58,6 +59,27 @@ class LoopClock:
         return self._loop.time()
 
 
+class Events:
+    """Passes a host's events to the parts of a node that a test has."""
+
+    def __init__(self, shard_map: ShardMap) -> None:
+        self.shard_map = shard_map
+        self.merges: MergeAdmin | None = None
+
+    def on_leader_change(self) -> None:
+        pass
+
+    def on_peers_change(self) -> None:
+        pass
+
+    def on_routes_change(self) -> None:
+        self.shard_map.touch()
+
+    def on_frozen(self) -> None:
+        if self.merges is not None:
+            self.merges.resume_frozen()
+
+
 class SimNode:
     """One node: its disk lives on, everything else from `boot` to `crash`."""
 
@@ -93,6 +115,9 @@ class SimNode:
             self.environment.addresses[other.node] = NodeAddress(other.name, other.address)
         self.host = HostDriver(self.environment, on_fatal=self.fatal.append)
         self.shard_map = ShardMap(self.host.core)
+        self.environment.attach_routes(self.shard_map)
+        self.events = Events(self.shard_map)
+        self.host.report_to(self.events)
         self.router = ShardRouter(self.host, self.environment, self.shard_map, Forwarder())
         self.service = Service(self.router, self.environment.config.limits)
 

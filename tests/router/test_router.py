@@ -112,6 +112,7 @@ class Place:
 
     def router(self, script: Script, *known: Route) -> ShardRouter:
         shard_map = ShardMap(cast(HostCore, self.core))
+        self.environment.addresses.report_to(shard_map)
         shard_map.learn(known)
         return ShardRouter(
             cast(HostDriver, self.host), cast(Environment, self.environment), shard_map, cast(Forwarder, script)

@@ -42,7 +42,6 @@ async def test_who_waits_on_a_follower_hears_of_the_next_leader() -> None:
         first = await world.leader()
         await asyncio.sleep(1.0)
         other = world.others(first)[0]
-        other.host.on_routes_change = other.shard_map.touch
 
         async def follow() -> None:
             version = other.shard_map.version

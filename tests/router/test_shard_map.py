@@ -71,6 +71,7 @@ class Place:
         self.core = SimpleNamespace(replicas=self.replicas, changed_routes={}, environment=environment)
         self.hints = LeaderHints(node_id(ME))
         self.map = ShardMap(cast(HostCore, self.core))
+        self.addresses.report_to(self.map)
         self.alive = list(self.addresses.values())
         self.map.attach(self.hints, lambda: self.alive)
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,8 +15,7 @@ from tests.service.secured import frame, secured, token
 
 
 async def test_a_refused_forwarding_link_does_not_reveal_its_signature():
-    forwarder = Forwarder()
-    forwarder.sign = lambda _: "the-signature"
+    forwarder = Forwarder(signer=SimpleNamespace(peer_signature=lambda _: "the-signature"))
     async with secured() as api:
         with pytest.raises(Unavailable, match="401") as raised:
             await forwarder.ask(api.cluster.address("n1"), frame(Get(0, b"a")))

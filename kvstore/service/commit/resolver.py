@@ -54,7 +54,7 @@ class Resolver:
             self._shards.spawn(self._resolve(key, shard.keyspace, user_bounds(shard), attempt, record))
 
     def _unfinished(self) -> Iterator[tuple[Replica, Attempt, CommitRecord | None]]:
-        groups = self._shards.environment.unresolved
+        groups = self._shards.environment.work.unresolved
         for group in list(groups):
             replica = self._shards.router.replica(group)
             locks = None if replica is None or replica.state is None else replica.state.locks

@@ -1,10 +1,17 @@
-"""Starts the service modules that work across shards. Their tasks end when the node stops."""
+"""Connects a node's components: who hears of which event, and which modules serve requests across shards."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
+from kvstore.admin.merges import MergeAdmin
+from kvstore.node.gossip import NodeGossip
 from kvstore.operations import Batch, Txn
 from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
 from kvstore.operations.turns import TakeTurn
+from kvstore.placement.coordinator import Coordinator as NodeCoordinator
+from kvstore.placement.service import PlacementService
+from kvstore.router.shard_map import ShardMap
 from kvstore.service.commit.admission import CommitAdmission
 from kvstore.service.commit.coordinator import Coordinator
 from kvstore.service.commit.finisher import Finisher
@@ -17,7 +24,38 @@ from kvstore.service.shards import Shards
 from kvstore.service.snapshots import Snapshots
 
 
+@dataclass(frozen=True, slots=True)
+class NodeEvents:
+    """Implements `HostObserver` and `GossipObserver`."""
+
+    gossip: NodeGossip
+    shard_map: ShardMap
+    placement: PlacementService
+    coordinator: NodeCoordinator
+    merges: MergeAdmin
+
+    def on_leader_change(self) -> None:
+        self.gossip.on_leader_change()
+        self.placement.wake()
+
+    def on_routes_change(self) -> None:
+        self.shard_map.touch()
+
+    def on_frozen(self) -> None:
+        self.merges.resume_frozen()
+
+    def on_peers_change(self) -> None:
+        self.coordinator.connect()
+
+    def on_members(self) -> None:
+        self.shard_map.on_members()
+
+    def on_address(self) -> None:
+        self.coordinator.connect()
+
+
 def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
+    """Their tasks end when the node stops."""
     handlers = Handlers(shards)
     admission = CommitAdmission(shards.environment.metrics)
 
