@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.api.rest.openapi import openapi_document
+from kvstore.api.openapi import openapi_document
 from kvstore.base.limits import Limits
 
 Json = dict[str, Any]

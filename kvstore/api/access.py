@@ -1,4 +1,4 @@
-"""Authenticates each HTTP request, applies its rule from `rules`, and audits administrative actions.
+"""Authenticates each HTTP request, applies its rule from `routes`, and audits administrative actions.
 
 Invariant: no handler runs before its rule has passed.
 Invariant: a long-running response ends within RECHECK_SECONDS of this node learning that its caller has lost access.
@@ -19,13 +19,17 @@ from aiohttp.typedefs import Handler
 from kvstore.api.http.identity import CALLER, PRINCIPAL_HEADER, RECHECK, caller_of, identify, watch_access
 from kvstore.api.http.sockets import reset
 from kvstore.api.rest.admin import shard_of
-from kvstore.api.rules import BACKUP, CREDENTIAL_CHANGES, EVENTS, ROUTES, RULES, STREAM, Need, route_name
+from kvstore.api.routes import ROUTES, RULES, Need, route_name
 from kvstore.base.errors import Forbidden, KVError, Unauthenticated
 from kvstore.router.forward import SIGNATURE_HEADER
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
 from kvstore.service.protocol import DataService
 
 _NO_ROUTE = "unknown route"
+_STREAM = "GET /v1/stream"
+_BACKUP = "GET /v1/shards/{id}/backup"
+_EVENTS = "GET /v1/events"
+_ROUTE_POLL = "GET /v1/routes"
 
 
 class _Named(msgspec.Struct):
@@ -64,15 +68,15 @@ class AccessControl:
                 authenticator.count_anonymous(caller)
                 check: Callable[[web.Request], None] = partial(self._check, route=route, need=need)
                 request[RECHECK] = check
-            if route in (BACKUP, EVENTS, ROUTES):  # a stream closes itself, after answering the frames in flight
-                handler = partial(_while_allowed, handler=handler, streaming=route != ROUTES)
+            if route in (_BACKUP, _EVENTS, _ROUTE_POLL):  # a stream closes itself, after answering the frames in flight
+                handler = partial(_while_allowed, handler=handler, streaming=route != _ROUTE_POLL)
         if audited and need in (Need.ADMIN, Need.SHARD_GRANT):
             return await self._audited(request, handler, route)
         return await handler(request)
 
     def _identify(self, request: web.Request, route: str) -> Caller:
         signature = request.headers.get(SIGNATURE_HEADER)
-        if signature is not None and route in (STREAM, BACKUP):
+        if signature is not None and route in (_STREAM, _BACKUP):
             name = unquote(request.headers.get(PRINCIPAL_HEADER, ""))
             path = request.path.encode("ascii", "replace").decode()
             return self._authenticator.peer(request.remote or "", signature, path, name)
@@ -82,7 +86,7 @@ class AccessControl:
         caller = caller_of(request)
         try:
             principal = self._authenticator.principal(caller)
-            if caller.proof is None and route in CREDENTIAL_CHANGES:
+            if caller.proof is None and route in ROUTES and ROUTES[route].changes_credentials:
                 raise Unauthenticated("changing credentials requires an admin token, even with --auth-mode accept")
             match need:
                 case Need.IDENTITY:
@@ -122,7 +126,7 @@ class AccessControl:
             if "/tokens/" in route and fields["outcome"] != "OK":
                 del fields["path"]  # the caller may have given a token in place of its name
             self._authenticator.audit.record(
-                "backup" if route == BACKUP else "admin", principal=caller.name, address=caller.address, **fields
+                "backup" if route == _BACKUP else "admin", principal=caller.name, address=caller.address, **fields
             )
 
 

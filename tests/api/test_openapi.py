@@ -21,7 +21,7 @@ from schemathesis import Case, SerializationContext
 from schemathesis.config import SchemathesisConfig
 
 from kvstore.api.app import build_app
-from kvstore.api.rest.openapi import openapi_document
+from kvstore.api.openapi import openapi_document
 from kvstore.base.errors import CODES
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics

@@ -15,7 +15,7 @@ import pytest
 from docs.manual import client_reference, commands, configuration, http_reference
 from docs.manual.assemble import GENERATED, ROOT, TOP_LEVEL, assemble, rewrite_links
 from kvstore import client
-from kvstore.api.rest.openapi import openapi_document
+from kvstore.api.openapi import openapi_document
 from kvstore.base.errors import Code
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl

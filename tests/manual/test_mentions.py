@@ -12,7 +12,7 @@ import pytest
 
 from docs.manual.assemble import ROOT
 from docs.manual.commands import commands
-from kvstore.api.rest.openapi import openapi_document
+from kvstore.api.openapi import openapi_document
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl, kvstore
 from kvstore.cli.server.settings import resolve

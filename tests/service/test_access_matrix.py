@@ -5,7 +5,7 @@ from typing import get_args
 from msgspec.structs import asdict
 
 from kvstore import operations as ops
-from kvstore.api.rules import RULES, route_name
+from kvstore.api.routes import RULES, route_name
 from kvstore.base.errors import Code
 from kvstore.base.position import Position
 from kvstore.operations import etcd, leases, snapshots, two_phase
@@ -161,7 +161,7 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
 
 async def check_route(api, method, template):
     name = route_name(method, template)
-    assert name in RULES, "add the route to kvstore/api/rules.py"
+    assert name in RULES, "add the route to kvstore/api/routes.py"
     path = template.format(keyspace="default", key="a/1", id=2, name="nobody", node="nobody")
     harmless = {} if name in ALLOWED else {"params": {"invalid": "1"}}
     for who in sorted(EVERYONE):
