@@ -1,84 +1,61 @@
-"""Measure goodput, rejections, latency and memory when the load exceeds the cluster's capacity.
+"""An open-loop generator of writes: requests arrive on schedule, whether or not earlier ones were answered.
 
-    python -m benchmarks.overload [--by stream,rest] [--factors 0.5,1,2,10] [--seconds 5] [--lanes 64] [--frame 16]
-
-Finds the closed-loop capacity of three node processes, then offers puts at multiples of it in an open loop: requests
-arrive on schedule, whether or not earlier ones were answered. Columns:
-
-    offered   arrivals per second
-    unsent    arrivals dropped because every stream or REST connection was at its in-flight limit
-    goodput   acknowledged before the deadline; share: relative to the best row
-    refused   rejected with OVERLOADED and Retry-After
-    other     rejected with any other error
-    p50, p99  ms from arrival to acknowledgement; refused p99: to the rejection
-    RSS       peak anonymous memory of the largest node, in MiB
-    CPU       cores used by all nodes, and by the generator
-
-The generator is pinned to the last core and the nodes to the others, as if clients ran on another machine.
+It speaks the stream protocol and HTTP itself, because the client would back off.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import base64
 import os
 import random
 import re
-import tempfile
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NamedTuple, cast
 
 import msgspec
-import uvloop
 
-from benchmarks.compare.daemon import memory_of, usage_of
-from benchmarks.compare.workloads import key_of
+from benchmarks.load import VALUE, key_of
+from benchmarks.processes import memory_mib
 from kvstore import operations as ops
 from kvstore.base.errors import Code
-from kvstore.base.limits import MIB, STREAM_PROTOCOL
+from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.base.shards import Route
 from kvstore.cli.benchmark.histogram import Histogram
 from kvstore.testing.process_cluster import ProcessCluster
 from kvstore.wire.stream import GetRoutes, Hello, Mutate, Refused, Results, Routes, Welcome, decode_replies, encode
 
 KEYS = 100_000
-VALUE = b"v" * 100
-UNTOUCHED = {"split_load": 1_000_000_000, "split_bytes": 4096 << 20}  # one shard, all the time
+UNTOUCHED = {"split_load": 1_000_000_000, "split_bytes": 4096 << 20}  # settings that prevent splits
 TICK_SECONDS = 0.002
-UNDER_WAY_MAX = 32  # frames without an answer on a stream: more a client does not send
-UNSENT_BYTES = 256 * 1024  # that wait in this process for a connection: nor does it then
-LAST_SECONDS = 1.0  # for what is still under way at an end
+IN_FLIGHT_MAX = 32  # unanswered frames on a stream, as in the client
+UNSENT_BYTES = 256 * 1024  # in a connection's write buffer, beyond which arrivals are dropped
+LAST_SECONDS = 1.0  # for the requests in flight at the end of an interval
 TIMEOUT_MS = 5_000
 
 
 class Frame(NamedTuple):
-    """Encoded operations for the first shard, and how many keys they write."""
+    """Encoded operations for the first shard."""
 
-    kind: str
     operations: msgspec.Raw
-    keys: int
 
     @classmethod
-    def of(cls, kind: str, operations: Sequence[ops.Mutation], keys: int) -> Frame:
-        return cls(kind, msgspec.Raw(ops.encode(operations)), keys)
+    def of(cls, operations: Sequence[ops.Mutation]) -> Frame:
+        return cls(msgspec.Raw(ops.encode(operations)))
 
 
 @dataclass(slots=True)
 class Tally:
-    """What became of the arrivals of one interval."""
+    """The outcomes of one interval."""
 
     accepted: Histogram = field(default_factory=Histogram)
     refused: Histogram = field(default_factory=Histogram)
-    hints: int = 0  # refusals that say when to come again
+    hints: int = 0  # rejections with a retry delay
     other: Counter[str] = field(default_factory=Counter)
     unsent: int = 0
-    kinds: Counter[str] = field(default_factory=Counter)  # acknowledged frames
-    keys: int = 0  # that they wrote
 
     def count(self, code: str, times: int, nanoseconds: int, *, hint: bool = False) -> None:
         if code == "OK":
@@ -93,7 +70,7 @@ class Tally:
 
 
 class Lane(asyncio.Protocol):
-    """A connection. `tally` is the interval's."""
+    """A connection. `tally` returns the current interval's counts."""
 
     def __init__(self, tally: Callable[[], Tally]) -> None:
         self.tally = tally
@@ -111,11 +88,11 @@ class Lane(asyncio.Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether it takes nothing more before it has answered."""
+        """Whether it must receive a response before it can send again."""
         return False
 
     def offer(self, count: int, now: int) -> bool:
-        """So many operations that have arrived at `now`, ns; False: they can't be sent."""
+        """Send `count` operations that arrived at `now` (ns). Returns False if the connection is full."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -124,7 +101,7 @@ class Lane(asyncio.Protocol):
 
 
 class StreamLane(Lane):
-    """A client stream: the least of a WebSocket that it takes (RFC 6455; masked with zeros, which changes nothing)."""
+    """A client stream over a minimal WebSocket (RFC 6455). Its mask is zero, so payloads are sent unchanged."""
 
     def __init__(self, tally: Callable[[], Tally], route: Route | None, frames: Iterator[Frame]) -> None:
         super().__init__(tally)
@@ -132,7 +109,7 @@ class StreamLane(Lane):
         self._frames = frames
         self._buffer = b""
         self._id = 0
-        self._in_flight: dict[int, tuple[Frame, int, int]] = {}  # by id, with its count and arrival
+        self._in_flight: dict[int, tuple[int, int]] = {}  # count and arrival, by id
         self.routes: Routes | None = None
         self._upgraded = False
 
@@ -190,15 +167,13 @@ class StreamLane(Lane):
         now, tally = time.perf_counter_ns(), self.tally()
         for reply in decode_replies(payload):
             if isinstance(reply, Results | Refused):
-                frame, count, arrival = self._in_flight.pop(reply.id)
+                count, arrival = self._in_flight.pop(reply.id)
                 if isinstance(reply, Refused):
                     tally.count(Code(reply.code).name, count, now - arrival, hint=reply.retry_after_ms > 0)
                 elif failures := [one for one in reply.results if isinstance(one, ops.Failure)]:
                     tally.count(Code(failures[0].code).name, count, now - arrival)
                 else:
                     tally.count("OK", count, now - arrival)
-                    tally.kinds[frame.kind] += 1
-                    tally.keys += frame.keys
             elif isinstance(reply, Routes):
                 self.routes = reply
                 self.opened.set_result(None)
@@ -209,24 +184,24 @@ class StreamLane(Lane):
     def offer(self, count: int, now: int) -> bool:
         transport, route = self.transport, self._route
         assert route is not None
-        if transport is None or len(self._in_flight) >= UNDER_WAY_MAX:
+        if transport is None or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
         if transport.get_write_buffer_size() > UNSENT_BYTES:
             return False
         self._id += 1
         frame = next(self._frames)
-        self._in_flight[self._id] = (frame, count, now)
+        self._in_flight[self._id] = (count, now)
         self._send([Mutate(self._id, route.id, route.version, TIMEOUT_MS, b"", 0, 0, frame.operations)])
         return True
 
 
 class RestLane(Lane):
-    """One request at a time on a connection that is kept."""
+    """One request at a time on a persistent connection."""
 
     def __init__(self, tally: Callable[[], Tally], requests: Iterator[bytes]) -> None:
         super().__init__(tally)
         self._requests = requests
-        self._arrival = 0  # of the one under way, 0 = none
+        self._arrival = 0  # of the request in flight, or 0
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -268,7 +243,7 @@ def puts(seed: int) -> Iterator[ops.Put]:
 def frames_of_puts(count: int) -> Iterator[Frame]:
     source = puts(0)
     while True:
-        yield Frame.of("puts", [next(source) for _ in range(count)], count)
+        yield Frame.of([next(source) for _ in range(count)])
 
 
 def rest_puts(seed: int) -> Iterator[bytes]:
@@ -280,41 +255,17 @@ def rest_puts(seed: int) -> Iterator[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What one interval showed. Rates are operations a second; `cpu` and `own_cpu` cores."""
+    """The result of one interval. Rates are operations per second."""
 
     factor: float
     offered: float
-    unsent: float
+    unsent: float  # dropped because every connection was full
     goodput: float
     refused: float
     hints: float
     other: dict[str, int]
-    p50: float
-    p99: float
-    refused_p99: float
-    rss_by_quarter: list[float]
-    cpu: float
-    own_cpu: float
-    kinds: dict[str, float]  # acknowledged frames
-    keys: float
-
-    @property
-    def rss(self) -> float:
-        return max(self.rss_by_quarter)
-
-    def row(self, best: float) -> str:
-        other = " ".join(f"{name}={count}" for name, count in sorted(self.other.items())) or "-"
-        return (
-            f"{self.factor:6.1f} {self.offered:9.0f} {self.unsent:9.0f} {self.goodput:9.0f} {self.goodput / best:6.2f} "
-            f"{self.refused:9.0f} {self.p50:8.1f} {self.p99:8.1f} {self.refused_p99:8.1f} {self.rss:6.0f} "
-            f"{self.cpu:6.2f} {self.own_cpu:6.2f}  {other}"
-        )
-
-
-HEAD = (
-    f"{'factor':>6} {'offered':>9} {'unsent':>9} {'goodput':>9} {'share':>6} {'refused':>9} {'p50 ms':>8} "
-    f"{'p99 ms':>8} {'ref. p99':>8} {'RSS':>6} {'CPU':>6} {'gen.':>6}  other"
-)
+    p99: float  # ms from arrival to acknowledgement
+    rss: float  # peak anonymous memory of the largest node, in MiB
 
 
 class Overload:
@@ -337,12 +288,12 @@ class Overload:
         host, port = leader.address.rsplit(":", 1)
         route: Route | None = None
         if self._kind == "stream":
-            scout = StreamLane(lambda: self._tally, None, self._frames)
-            await loop.create_connection(lambda: scout, host, int(port))
-            await scout.opened
-            assert scout.routes is not None
-            route = min(scout.routes.routes, key=lambda one: one.start)
-            scout.close()
+            probe = StreamLane(lambda: self._tally, None, self._frames)
+            await loop.create_connection(lambda: probe, host, int(port))
+            await probe.opened
+            assert probe.routes is not None
+            route = min(probe.routes.routes, key=lambda one: one.start)
+            probe.close()
         for number in range(self._count):
             lane: Lane
             if self._kind == "stream":
@@ -358,7 +309,7 @@ class Overload:
             lane.close()
 
     async def capacity(self, seconds: float, callers: int) -> float:
-        """What so many in a closed loop reach."""
+        """The rate of `callers` callers in a closed loop."""
         for lane in self.lanes[: max(1, callers // self._frame)]:
             lane.on_answer = lambda lane=lane: (lane.offer(self._frame, time.perf_counter_ns()), None)[1]  # type: ignore[misc]
             lane.on_answer()
@@ -372,49 +323,41 @@ class Overload:
         return tally.accepted.count / seconds
 
     async def level(self, factor: float, rate: float, seconds: float) -> Line:
-        """Offer so much; the first second is not counted."""
+        """Offer `rate` operations per second. The first second is not counted."""
         pids = [node.pid for node in self._cluster.nodes.values()]
         free = deque(lane for lane in self.lanes if not lane.busy)
         for lane in self.lanes:
             lane.on_answer = (lambda lane=lane: free.append(lane)) if self._kind == "rest" else lambda: None  # type: ignore[misc]
-        began, issued, rss = time.perf_counter(), 0, [0.0] * 4
-        counted: tuple[float, float, float, int] | None = None
-        look = 0.0
+        began, issued, rss = time.perf_counter(), 0, 0.0
+        counted: tuple[float, int] | None = None
+        next_reading = 0.0
         while (elapsed := time.perf_counter() - began) < seconds + 1.0:
             if counted is None and elapsed >= 1.0:
                 self._tally = Tally()
-                counted = (time.perf_counter(), usage_of(pids).cpu, time.process_time(), issued)
+                counted = (time.perf_counter(), issued)
             issued += self._arrivals(int(rate * elapsed) - issued, free)
-            if elapsed > look:
-                look = elapsed + 0.1
-                quarter = int(4 * elapsed / (seconds + 1.0))
-                rss[quarter] = max(rss[quarter], *(memory_of(pid).anonymous / MIB for pid in pids))
+            if elapsed > next_reading:
+                next_reading = elapsed + 0.1
+                rss = max(rss, *(memory_mib([pid]) for pid in pids))
             await asyncio.sleep(TICK_SECONDS)
         assert counted is not None
         tally, self._tally = self._tally, Tally()
         lasted = time.perf_counter() - counted[0]
-        cpu, own = usage_of(pids).cpu - counted[1], time.process_time() - counted[2]
         await asyncio.sleep(LAST_SECONDS)
         return Line(
             factor,
-            (issued - counted[3]) / lasted,
+            (issued - counted[1]) / lasted,
             tally.unsent / lasted,
             tally.accepted.count / lasted,
             tally.refused.count / lasted,
             tally.hints / lasted,
             dict(tally.other),
-            milliseconds(tally.accepted, 50),
-            milliseconds(tally.accepted, 99),
-            milliseconds(tally.refused, 99),
+            tally.accepted.percentile(99) / 1e6,
             rss,
-            cpu / lasted,
-            own / lasted,
-            {kind: count / lasted for kind, count in tally.kinds.items()},
-            tally.keys / lasted,
         )
 
     def _arrivals(self, due: int, free: deque[Lane]) -> int:
-        """Give what is due to connections that are free; how many operations that were."""
+        """Offer the due operations to free connections, in whole frames. Returns their number."""
         now, frame = time.perf_counter_ns(), self._frame
         frames = due // frame
         for number in range(frames):
@@ -426,51 +369,5 @@ class Overload:
                 self._tally.unsent += frame
                 free.append(lane)
             elif self._kind == "stream":
-                free.append(lane)  # it takes more before it has answered; a connection of REST comes back with that
+                free.append(lane)  # a REST connection returns only with its response
         return frames * frame
-
-
-def milliseconds(latencies: Histogram, percent: float) -> float:
-    return latencies.percentile(percent) / 1e6 if latencies.count else 0.0
-
-
-async def run(arguments: argparse.Namespace) -> None:
-    *others, last = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, others or [last])  # the nodes inherit it
-    with tempfile.TemporaryDirectory(prefix="kvstore-overload-", dir=arguments.folder) as folder:
-        async with ProcessCluster(Path(folder)) as cluster:
-            os.sched_setaffinity(0, [last])
-            await cluster.keep_leaders()
-            await cluster.ask("n1", "PATCH", "/v1/settings", UNTOUCHED)
-            for kind in arguments.by.split(","):
-                lanes = arguments.lanes if kind == "stream" else arguments.connections
-                overload = Overload(cluster, kind, lanes=lanes, frame=arguments.frame)
-                await overload.open()
-                capacity = arguments.capacity or await overload.capacity(arguments.seconds, arguments.callers)
-                print(f"{kind}: {lanes} connections, {arguments.callers} callers in a closed loop: {capacity:.0f}/s")
-                print(HEAD, flush=True)
-                lines: list[Line] = []
-                for factor in map(float, arguments.factors.split(",")):
-                    lines.append(await overload.level(factor, factor * capacity, arguments.seconds))
-                    print(lines[-1].row(max(line.goodput for line in lines) or 1.0), flush=True)
-                overload.close()
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--by", default="stream,rest")
-    parser.add_argument("--factors", default="0.5,1,2,10", help="multiples of the capacity that are offered")
-    parser.add_argument("--capacity", type=float, help="capacity in operations/s [default: measure it]")
-    parser.add_argument("--callers", type=int, default=512, help="callers used to measure the capacity")
-    parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--lanes", type=int, default=64, help="streams")
-    parser.add_argument("--connections", type=int, default=1_000, help="of REST")
-    parser.add_argument("--frame", type=int, default=16, help="operations in a frame of a stream")
-    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
-    arguments = parser.parse_args()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(run(arguments))
-
-
-if __name__ == "__main__":
-    main()

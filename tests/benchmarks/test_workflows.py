@@ -1,9 +1,8 @@
-"""The workflow benchmark counts only correct results, and compares each system's best load."""
+"""The workflow benchmark counts only correct results."""
 
 import pytest
 
-from benchmarks.workflows import load
-from benchmarks.workflows.comparison import LOADS, Samples, report
+from benchmarks.apps import load
 
 
 def executing(steps):
@@ -24,10 +23,3 @@ async def test_a_wrong_result_fails_the_run(steps):
     with pytest.raises(ExceptionGroup) as raised:
         await load.run(executing(steps), callers=1, seconds=0)
     assert raised.group_contains(RuntimeError, match="wrong result")
-
-
-def test_the_ratio_compares_the_best_medians():
-    results = {name: {each: Samples([1], [0.1]) for each in LOADS} for name in ("kvstore", "DBOS")}
-    results["kvstore"][1, 64].rates = [10, 300, 9000]
-    results["DBOS"][2, 16].rates = [100]
-    assert "3.0 times DBOS's best" in report(results)

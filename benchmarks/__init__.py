@@ -1,0 +1,7 @@
+"""The benchmarks: `python -m benchmarks`. docs/benchmarks.md has the methods and results.
+
+Read first: subjects/__init__ (what is measured), run (sizes and alternating rounds), then report (tables and
+publishing). To add a subject, write a function from a `Run` to tables, list it, and give it markers in the page.
+
+Invariant: servers listen on loopback, and no process outlives the runner.
+"""

@@ -1,1 +1,0 @@
-"""What one caller's heavy work costs the others."""

@@ -1,0 +1,153 @@
+"""Starts, shapes and fills the clusters of a subject."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from benchmarks.etcd import Etcd
+from benchmarks.load import VALUE, Sample, closed_loop, key_of, native_call, scattered_keys
+from benchmarks.run import Run
+from kvstore.cli.transfer.bulk import put_all
+from kvstore.client import Client
+from kvstore.testing.process_cluster import ProcessCluster
+
+FIXED_SHARDS = {"rebalance": False, "split_load": 1_000_000_000, "split_bytes": 4096 << 20}
+TIMEOUT_SECONDS = 60.0
+POLL_SECONDS = 0.2  # polling costs the nodes time that the measurement would be charged for
+META_SHARD = 1
+
+
+def importing(checkout: Path) -> dict[str, str]:
+    """The variables that make Python import this checkout's code, whatever the working directory."""
+    return {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
+
+
+@asynccontextmanager
+async def kvstore(
+    run: Run, nodes: int = 3, *, checkout: Path | None = None, **options: Any
+) -> AsyncIterator[ProcessCluster]:
+    """A cluster with default settings, except that shards neither split nor move by themselves."""
+    cluster = ProcessCluster(run.new_folder(), nodes, **options)
+    for node in cluster.nodes.values():
+        node.surroundings = importing(checkout) if checkout else {}
+    async with cluster:
+        await configure(cluster, **FIXED_SHARDS)
+        yield cluster
+
+
+@asynccontextmanager
+async def both_stores(run: Run, **options: Any) -> AsyncIterator[tuple[ProcessCluster, Etcd | None]]:
+    async with kvstore(run, **options) as cluster, AsyncExitStack() as stack:
+        yield cluster, await stack.enter_async_context(Etcd(run.new_folder())) if run.etcd_version else None
+
+
+def running(cluster: ProcessCluster) -> list[str]:
+    return [name for name, node in cluster.nodes.items() if node.running]
+
+
+def pids(cluster: ProcessCluster) -> list[int]:
+    return [cluster[name].pid for name in running(cluster)]
+
+
+async def configure(cluster: ProcessCluster, **settings: object) -> None:
+    await cluster.ask("n1", "PATCH", "/v1/settings", settings)
+
+
+async def wait_for(condition: Callable[[], Awaitable[object]]) -> None:
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        while not await condition():  # noqa: ASYNC110 (it depends on other processes)
+            await asyncio.sleep(POLL_SECONDS)
+
+
+async def shards(cluster: ProcessCluster) -> list[dict[str, Any]]:
+    """Every data shard as its leader reports it. Empty unless all have a leader and exactly three voters."""
+    names = running(cluster)
+    views = await asyncio.gather(*(cluster.get(name, "/v1/shards") for name in names))
+    rows = [(name, row) for name, view in zip(names, views, strict=True) for row in view or ()]
+    led = {row["id"]: row for name, row in rows if row["leader"] == name}
+    data = [row for shard, row in led.items() if shard != META_SHARD]
+    settled = all(not row["joint"] and [one["role"] for one in row["replicas"]] == ["voter"] * 3 for row in data)
+    return data if settled and led.keys() == {row["id"] for _, row in rows} else []
+
+
+async def balanced(cluster: ProcessCluster) -> bool:
+    """Whether each node's replica and leader counts are within 15%, or two, of the mean."""
+    rows, names = await shards(cluster), running(cluster)
+    replicas = Counter(one["node"] for row in rows for one in row["replicas"])
+    for counts in replicas, Counter(row["leader"] for row in rows):
+        mean = counts.total() / len(names)
+        if any(abs(counts[name] - mean) > max(2, 0.15 * mean) for name in names):
+            return False
+    return bool(rows)
+
+
+async def split(cluster: ProcessCluster, keys: Sequence[bytes]) -> None:
+    """Divide the only shard of the default keyspace at these keys."""
+
+    async def split_at(key: bytes) -> bool:
+        try:
+            await cluster.ask("n1", "POST", f"/v1/shards/{first.id}/split", {"at": key.decode()})
+        except AssertionError:  # refused during an election or a membership change; it may have taken effect
+            async with cluster.client() as fresh:
+                return any(route.start == key for route in await fresh.routes())
+        return True
+
+    await wait_for(partial(shards, cluster))
+    async with cluster.client() as kv:
+        (first,) = await kv.routes()
+    for key in sorted(keys, reverse=True):
+        await wait_for(partial(split_at, key))
+
+
+async def spread(cluster: ProcessCluster, count: int, keys: int) -> None:
+    """Divide `keys` keys into equal shards, and balance them over the nodes."""
+    await split(cluster, [key_of(keys * number // count) for number in range(1, count)])
+    await configure(cluster, rebalance=True, receiving_max=16, sending_max=16, transfers_max=64, rest_seconds=1)
+    await wait_for(partial(balanced, cluster))
+    await configure(cluster, rebalance=False, receiving_max=2, sending_max=2, transfers_max=8, rest_seconds=30)
+    await wait_for(partial(shards, cluster))
+
+
+async def place_leaders(cluster: ProcessCluster, names: Sequence[str]) -> None:
+    """Make these nodes lead the data shards in rotation."""
+
+    async def placed() -> bool:
+        rows = sorted(await shards(cluster), key=lambda row: row["id"])
+        wanted = [(row, names[at % len(names)]) for at, row in enumerate(rows)]
+        moves = [(row["id"], name) for row, name in wanted if row["leader"] != name]
+        for shard, name in moves:
+            with suppress(TimeoutError):
+                await cluster.transfer(name, shard, name)
+        return bool(rows) and not moves
+
+    await wait_for(placed)
+
+
+async def elections(cluster: ProcessCluster) -> int:
+    """The sum of the shards' terms. Every election raises it, even one that fails."""
+    rows = [row for name in running(cluster) for row in (await cluster.ask(name, "GET", "/v1/status"))["shards"]]
+    return sum({row["id"]: row["term"] for row in sorted(rows, key=lambda row: row["term"])}.values())
+
+
+async def fill(cluster: ProcessCluster, keys: int, value: Callable[[int], bytes] = lambda _: VALUE) -> None:
+    async with cluster.client(timeout=TIMEOUT_SECONDS) as kv:
+        for first in range(0, keys, 1_000):
+            await put_all(kv, [(key_of(number), value(number)) for number in range(first, min(first + 1_000, keys))])
+
+
+async def sample(
+    run: Run, cluster: ProcessCluster, workload: str, callers: int, clients: int = 1, **options: Any
+) -> Sample:
+    """One round of puts or gets through the native API."""
+    keys = scattered_keys(run.keys)
+    async with AsyncExitStack() as stack:
+        pool: list[Client] = [await stack.enter_async_context(cluster.client(**options)) for _ in range(clients)]
+        await asyncio.gather(*(kv.get(key_of(0)) for kv in pool))
+        calls = [native_call(pool[number % clients], workload, keys) for number in range(callers)]
+        return await closed_loop(calls, run.seconds(writes=workload == "put"), pids(cluster))

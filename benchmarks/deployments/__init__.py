@@ -1,1 +1,0 @@
-"""Throughput with many shards, many clients, a lone caller and many processes. See docs/benchmarks.md."""

@@ -1,0 +1,153 @@
+"""Tables, stored results and the generated parts of docs/benchmarks.md.
+
+Invariant: the text between a subject's markers is a function of its stored result.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from statistics import median
+
+import msgspec
+
+from benchmarks.load import Sample
+from benchmarks.run import ROOT
+from kvstore import __version__
+
+PAGE, PUBLISHED = Path("docs/benchmarks.md"), Path("benchmarks/published")
+MISSING = "–"
+_SECTION = re.compile(r"(<!-- begin ([a-z-]+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
+
+
+def number(value: float) -> str:
+    """Counts are exact. Other figures have about three digits."""
+    if isinstance(value, int) or value >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+def middle(values: Iterable[float]) -> str:
+    found = list(values)
+    return number(median(found)) if found else MISSING
+
+
+def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """The median of the rounds' ratios, and their range."""
+    ratios = [one / other for one, other in zip(ours, theirs, strict=False) if other > 0]
+    if len(ratios) < 2:
+        return middle(ratios)
+    return f"{middle(ratios)} ({number(min(ratios))}–{number(max(ratios))})"
+
+
+class Table(msgspec.Struct):
+    header: list[str]
+    rows: list[list[str]] = []
+
+    @classmethod
+    def of_loads(cls, ours: str, theirs: str) -> Table:
+        """A table for `add_load`."""
+        return cls([f"Load: {ours} / {theirs}", "Operations/s", "Ratio", "p50, ms", "p99, ms", "Server CPU, µs"])
+
+    def add(self, *cells: str | float) -> None:
+        assert len(cells) == len(self.header), cells
+        self.rows.append([cell if isinstance(cell, str) else number(cell) for cell in cells])
+
+    def add_load(self, label: str, ours: Sequence[Sample], theirs: Sequence[Sample] = ()) -> None:
+        def both(figure: str) -> str:
+            return " / ".join(middle(getattr(one, figure) for one in side) for side in (ours, theirs))
+
+        rates = ratio([one.rate for one in ours], [one.rate for one in theirs])
+        self.add(label, both("rate"), rates, both("p50"), both("p99"), both("cpu"))
+
+    def add_beside_etcd(self, label: str, figures: Mapping[str, Sequence[float]]) -> None:
+        """For a table with the columns of BESIDE_ETCD."""
+        ours, theirs = figures["kvstore"], figures.get("etcd", ())
+        self.add(label, middle(ours), middle(theirs), ratio(ours, theirs))
+
+    def markdown(self) -> str:
+        head, *rows = ("| " + " | ".join(cells) + " |" for cells in (self.header, *self.rows))
+        return "\n".join([head, "|---|" + "---:|" * (len(self.header) - 1), *rows])
+
+
+BESIDE_ETCD = ["Measurement", "kvstore", "etcd", "Ratio"]
+
+
+class Conditions(msgspec.Struct, frozen=True):
+    date: str
+    scale: str
+    kvstore: str
+    etcd: str | None
+    processor: str
+    cores: int
+    memory_gib: int
+    file_system: str
+    python: str
+    load_average: float  # before the subject started
+
+    @classmethod
+    def now(cls, folder: Path, scale: str, etcd: str | None) -> Conditions:
+        model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+        return cls(
+            date=time.strftime("%Y-%m-%d"),
+            scale=scale,
+            kvstore=__version__,
+            etcd=etcd,
+            processor=re.sub(r"\((R|TM)\)| Processor| CPU| @", "", model[1]) if model else platform.machine(),
+            cores=len(os.sched_getaffinity(0)),
+            memory_gib=round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30),
+            file_system=file_system(folder),
+            python=platform.python_version(),
+            load_average=round(os.getloadavg()[0], 1),
+        )
+
+    def markdown(self) -> str:
+        scale = "" if self.scale == "full" else f", {self.scale} run"
+        etcd = f", etcd {self.etcd}" if self.etcd else ""
+        machine = f"{self.cores} cores ({self.processor}), {self.memory_gib} GiB, {self.file_system}"
+        return f"*{self.date}{scale}: kvstore {self.kvstore}{etcd}; {machine}.*"
+
+
+class Result(msgspec.Struct):
+    conditions: Conditions
+    tables: list[Table]
+
+    def markdown(self) -> str:
+        return "\n\n".join([*(table.markdown() for table in self.tables), self.conditions.markdown()])
+
+
+def file_system(folder: Path) -> str:
+    """The type of the mount that holds the folder."""
+    mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
+    holding = [(mount, kind) for mount, kind in reversed(mounts) if folder.resolve().is_relative_to(mount)]
+    return max(holding, key=lambda one: len(one[0]))[1]
+
+
+def sections(page: str) -> list[str]:
+    return [found[2] for found in _SECTION.finditer(page)]
+
+
+def render(page: str, root: Path) -> str:
+    """The page with every section regenerated from the results stored under `root`."""
+
+    def section(found: re.Match[str]) -> str:
+        stored = root / PUBLISHED / f"{found[2]}.json"
+        text = f"\n{msgspec.json.decode(stored.read_bytes(), type=Result).markdown()}\n\n" if stored.exists() else ""
+        return found[1] + text + found[3]
+
+    return _SECTION.sub(section, page)
+
+
+def publish(name: str, result: Result, root: Path) -> None:
+    """Store the result under `root` and update the page there, which starts as a copy of this checkout's."""
+    page = ((root if (root / PAGE).exists() else ROOT) / PAGE).read_text()
+    if name not in sections(page):
+        raise ValueError(f"{PAGE} has no markers for {name}")
+    for folder in (PUBLISHED, PAGE.parent):
+        (root / folder).mkdir(parents=True, exist_ok=True)
+    (root / PUBLISHED / f"{name}.json").write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+    (root / PAGE).write_text(render(page, root))

@@ -1,0 +1,40 @@
+"""What the runner can measure, in the order of docs/benchmarks.md. Each subject starts its own clusters."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import uvloop
+
+from benchmarks.report import Table
+from benchmarks.run import Run
+from benchmarks.subjects import bystanders, changes, idle, overload, throughput, transactions, watches, workflows
+
+
+@dataclass(frozen=True)
+class Subject:
+    measure: Callable[[Run], Awaitable[list[Table]]]
+    seconds: int  # of a full run on two idle cores
+    about: str
+    uses_etcd: bool = False
+    new_loop: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+
+
+SUBJECTS = {
+    "native": Subject(throughput.native, 100, "puts and gets beside etcd", uses_etcd=True),
+    "etcd-api": Subject(throughput.etcd_api, 150, "the same gRPC requests to both stores", uses_etcd=True),
+    "scale": Subject(throughput.scale, 115, "more shards, nodes and clients"),
+    "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
+    "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
+    "overload": Subject(overload.measure, 50, "ten times capacity"),
+    "security": Subject(throughput.security, 55, "TLS and authentication"),
+    "watches": Subject(watches.measure, 45, "latency, fan-out, memory and mass expiry", uses_etcd=True),
+    "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
+    # uvloop cannot start PostgreSQL as another user.
+    "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
+    "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
+    "backup": Subject(changes.backup, 40, "backup, verification and restore"),
+    "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
+}

@@ -1,1 +1,0 @@
-"""Benchmarks of transactions, snapshots, locks and leases. docs/benchmarks.md describes the method."""

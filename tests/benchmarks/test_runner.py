@@ -1,0 +1,76 @@
+"""The runner publishes only what it measured, and the manual shows exactly what was published."""
+
+import argparse
+from dataclasses import replace
+
+import pytest
+
+from benchmarks import etcd, report
+from benchmarks.__main__ import main
+from benchmarks.run import ROOT, Run
+from benchmarks.subjects import SUBJECTS
+
+PAGE = (ROOT / report.PAGE).read_text()
+
+
+def test_the_page_equals_the_stored_results():
+    assert report.render(PAGE, ROOT) == PAGE
+    assert report.sections(PAGE) == [name for name in SUBJECTS if name != "regression"]
+    assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(report.sections(PAGE))
+
+
+def test_the_page_states_the_quota_that_etcd_gets(tmp_path):
+    assert "an 8 GiB quota" in PAGE
+    assert f"--quota-backend-bytes={8 * 2**30}" in etcd.Etcd(tmp_path).command(0)
+
+
+def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(tmp_path, monkeypatch, capsys):
+    async def fails(run):
+        raise RuntimeError("no leader")
+
+    async def succeeds(run):
+        return [report.Table(["Load", "Puts/s"], [["Small", "12,345"]])]
+
+    for name, measure in ("scale", fails), ("backup", succeeds):
+        monkeypatch.setitem(SUBJECTS, name, replace(SUBJECTS[name], measure=measure))
+    assert main(["scale", "--smoke", "backup", "--publish", "--into", str(tmp_path)]) == 1
+    assert "Failed: scale\n" in capsys.readouterr().err
+    assert [path.name for path in (tmp_path / report.PUBLISHED).iterdir()] == ["backup.json"]
+    page = (tmp_path / report.PAGE).read_text()
+    assert "<!-- begin backup -->\n\n| Load | Puts/s |\n|---|---:|\n| Small | 12,345 |\n" in page
+    assert report.render(page, tmp_path) == page
+    assert report.render(page.replace("12,345", "99,999"), tmp_path) == page
+
+
+@pytest.mark.parametrize(
+    ("arguments", "version", "message"),
+    [
+        ("native --smoke --publish --into copy", "3.4.23", "needs etcd 3.5"),
+        ("native --smoke --publish --into copy", None, "needs etcd 3.5"),
+        ("backup --smoke --publish", "3.5.16", "only full runs"),
+        ("zookeeper", "3.5.16", "unknown subject"),
+        ("regression", "3.5.16", "--against"),
+        ("backup --folder missing", "3.5.16", "not a directory"),
+    ],
+)
+def test_refusals(arguments, version, message, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(etcd, "version", lambda: version)
+    with pytest.raises(SystemExit):
+        main(arguments.split())
+    assert message in capsys.readouterr().err.splitlines()[-1]
+
+
+async def test_sides_alternate(tmp_path):
+    clock = iter(range(6))
+
+    async def sample():
+        return next(clock)
+
+    run = Run(argparse.Namespace(scale="full"), tmp_path, None)
+    assert await run.alternate({"a": sample, "b": sample}) == {"a": [0, 3, 4], "b": [1, 2, 5]}
+
+
+def test_a_ratio_pairs_the_samples_of_each_round():
+    assert report.ratio([10, 40, 90], [10, 80, 30]) == "1.00 (0.50–3.00)"
+    assert report.ratio([10], []) == report.MISSING
