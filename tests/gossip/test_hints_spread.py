@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 
-from benchmarks.gossip_sim import Network, SimNode, World
 from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
 from kvstore.gossip.driver import PIGGYBACK_PACKET_BYTES, PIGGYBACK_PACKETS_MAX
 from kvstore.gossip.hint import Hint
@@ -16,6 +15,7 @@ from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.gossip.member import Member
 from kvstore.gossip.swim import Swim
 from tests.gossip.histories import Shard, even_shards
+from tests.gossip.world import Network, SimNode, World
 
 
 class HintWorld(World):

@@ -1,6 +1,6 @@
 """Whole clusters on virtual time: what a network and the processes on it may do, and what must hold in the end.
 
-Method: seeded worlds (benchmarks/gossip_sim.py); faults, then a whole network, then everybody must agree with what is.
+Method: seeded worlds (world.py); faults, then a whole network, then everybody must agree with what is.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gossip_sim import Network, SimNode, World
 from kvstore.gossip.events import Event, MemberChanged
 from kvstore.gossip.member import Member, MemberState
 from kvstore.gossip.settings import GossipSettings
 from tests.gossip.cores import ALIVE, DEAD, LEFT, SUSPECT
+from tests.gossip.world import Network, SimNode, World
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -288,7 +288,6 @@ def test_traffic_does_not_grow_with_the_cluster() -> None:
 
 @pytest.mark.slow
 def test_hundreds_of_nodes() -> None:
-    """benchmarks/gossip_sim.py does it with a thousand, which takes minutes."""
     world = settled(14, 400, Network(loss=0.05))
     new = world.add("new")
     world.join(new, world.nodes[5])

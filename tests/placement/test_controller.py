@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.placement import PaperCluster
 from kvstore.meta.settings import DEFAULTS, Thresholds, changed
 from kvstore.placement.execution.controller import UNANSWERED_SECONDS_MAX, OperatorController
 from kvstore.placement.model.moves import add, make_plan, remove, transfer
@@ -18,6 +17,7 @@ from kvstore.placement.model.operators import STEP_SECONDS_MAX, Kind, Plan, Stat
 from kvstore.placement.model.safety import danger, has_quorum, relies_on
 from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.repair import LEARNER_SECONDS_MAX
+from tests.placement.paper_cluster import PaperCluster
 from tests.placement.pictures import picture, told, with_shards
 
 

@@ -12,7 +12,6 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace as changed
 
-from benchmarks.placement import PaperCluster, measure, uniform_cluster
 from kvstore.base.limits import MIB
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.execution.controller import OperatorController
@@ -21,6 +20,7 @@ from kvstore.placement.model.operators import StepKind
 from kvstore.placement.model.safety import danger
 from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.merge import MERGES_MAX, merge
+from tests.placement.paper_cluster import PaperCluster, measure, uniform_cluster
 from tests.placement.pictures import picture, plans, told
 
 RULES = Thresholds(merge_after_seconds=600)

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.placement import PaperCluster, measure, scenarios, uniform_cluster
 from kvstore.meta.settings import Thresholds
+from tests.placement.paper_cluster import PaperCluster, measure, scenarios, uniform_cluster
 
 SMOOTHING = 1 / 16
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.placement import PaperCluster
 from kvstore.base.limits import GIB, MIB
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.shard_size import merge_bytes, split_bytes
 from kvstore.placement.schedulers.split import split
+from tests.placement.paper_cluster import PaperCluster
 from tests.placement.pictures import picture, plans, with_shards
 
 BOTH = ("split_bytes", "merge_bytes")

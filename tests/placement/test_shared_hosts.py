@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.placement import PaperCluster
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.schedulers.replicas import replica_distances
+from tests.placement.paper_cluster import PaperCluster
 
 
 @pytest.mark.parametrize(

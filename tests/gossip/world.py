@@ -1,11 +1,8 @@
 """Many gossip cores on one virtual clock, with a network that loses, delays, reorders, doubles and cuts.
 
-Used by the tests (what must hold under faults) and by the benchmark (how long news takes).
-
 Invariant: everything follows from the seed. Nothing here reads a clock; no set is iterated.
 Invariant: a node is called at its own times only: when a packet reaches it and when its timer is due. While it is
     paused neither happens; what reached it waits in a buffer of the size of a socket's.
-Called by: tests/gossip/test_swim_sim.py, benchmarks/gossip.py.
 """
 
 from __future__ import annotations

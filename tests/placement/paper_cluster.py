@@ -1,16 +1,11 @@
-"""Run the real schedulers on a model cluster and count the moves until it converges.
+"""A model cluster on which the real schedulers run, and the moves that they need to converge.
 
-    python -m benchmarks.placement [--nodes 50] [--shards 20000] [--seed 1]
-
-For each change (join, loss, drain, skewed load), prints the replica moves and leader transfers, their lower bounds, the
-largest remaining deviation from the mean, and CPU time. "restless" counts moves after convergence and must be 0.
+"restless" counts moves after convergence and must be 0.
 """
 
 from __future__ import annotations
 
-import argparse
 import random
-import sys
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -263,27 +258,3 @@ def scenarios(nodes: int, shards: int, seed: int) -> list[Result]:
         cluster.view.put_shard(replace(cluster.view.shards[shard], data_bytes=256 * MIB))
     results.append(measure(f"{len(large)} shards grow to 256 MiB", cluster))
     return results
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, default=50)
-    parser.add_argument("--shards", type=int, default=20_000)
-    parser.add_argument("--seed", type=int, default=1)
-    arguments = parser.parse_args()
-    print(f"{arguments.nodes} nodes, {arguments.shards} shards, 3 replicas, 5 zones, seed {arguments.seed}")
-    heads = ("", "rounds", "moved", "at least", "transfers", "at least", "replicas off", "leaders off", "load off",
-             "restless", "CPU s")  # fmt: skip
-    print(f"{heads[0]:30}" + "".join(f"{head:>14}" for head in heads[1:-1]) + f"{heads[-1]:>8}")
-    results = scenarios(arguments.nodes, arguments.shards, arguments.seed)
-    for one in results:
-        print(
-            f"{one.name:30}{one.rounds:14}{one.replica_moves:14}{one.replica_least:14}{one.leader_moves:14}"
-            f"{one.leader_least:14}{one.replicas_off:14.1%}{one.leaders_off:14.1%}{one.load_off:14.1%}{one.restless:14}{one.seconds:8.1f}"
-        )
-    if any(one.restless for one in results):
-        sys.exit("placement did not converge")
-
-
-if __name__ == "__main__":
-    main()
