@@ -9,7 +9,7 @@ Invariant: an operation costs one future and one `Pending`, never a task or a ti
 Invariant: time comes from `loop.time()`, randomness from `rng` and the network from a `Connector`, so that the client
            can be simulated.
 
-After changing retries, run tests/client/test_exactly_once.py. Measure the fast path with benchmarks/operations.py.
+After changing retries, run tests/client/test_exactly_once.py. Measure the fast path with `benchmarks --against`.
 """
 
 from kvstore.base.errors import (
