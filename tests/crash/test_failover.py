@@ -1,7 +1,7 @@
 """Writes resume after the leader is killed, paused or restarted.
 
 Tests of fast failover set an election timeout far longer than they wait, so they pass only if it is not needed.
-benchmarks/failover.py measures the durations.
+`python -m benchmarks changes` measures the durations.
 """
 
 from __future__ import annotations
