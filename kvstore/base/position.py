@@ -12,28 +12,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 
-from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.key_ranges import overlap
 
 UNLISTED = -1
 """The revision of keys that a watch's initial listing has not reached yet."""
 
 Piece = tuple[bytes, int]
 """A start key and a revision, which applies up to the next piece's start key."""
-
-
-def overlap(start: bytes, end: bytes, other_start: bytes, other_end: bytes) -> tuple[bytes, bytes] | None:
-    """The intersection of two ranges, or None if it is empty. An empty end is unbounded."""
-    start = max(start, other_start)
-    end = min(end, other_end) if end and other_end else end or other_end
-    return (start, end) if not end or start < end else None
-
-
-def key_after(key: bytes) -> bytes:
-    """The end of the range that contains only this key. It is no longer than the longest key."""
-    if len(key) < LONG_KEY_BYTES_MAX:
-        return key + b"\x00"
-    stem = key.rstrip(b"\xff")
-    return stem and stem[:-1] + bytes((stem[-1] + 1,))
 
 
 class Position:

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Set
 
 from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.operations import check_key
 
@@ -71,8 +72,7 @@ def range_to_delete(prefix: Key | None, start: Key | None, end: Key | None, *, e
 
 def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
     """[start, end) of all keys with the prefix; an end of b"" means no bound."""
-    head = prefix.rstrip(b"\xff")
-    return prefix, head[:-1] + bytes((head[-1] + 1,)) if head else b""
+    return prefix, prefix_end(prefix)
 
 
 def range_of(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[bytes, bytes]:

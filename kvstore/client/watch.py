@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Self
 
 from kvstore.base.errors import Invalid, InvalidResumeToken
-from kvstore.base.position import key_after
+from kvstore.base.key_ranges import key_after
 from kvstore.base.resume_token import decode_token
 from kvstore.client.event_buffer import EventBuffer, WatchClosed
 from kvstore.client.keys import Key, checked_key, range_of

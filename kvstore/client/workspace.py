@@ -10,8 +10,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 
 from kvstore.base.errors import TooLarge
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
-from kvstore.base.position import key_after
 from kvstore.operations import (
     Compare,
     Condition,

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from kvstore.base.key_ranges import overlap
 from kvstore.operations import Condition, DeleteRange, RangeIs, Scan, Txn, TxnOperation
 from kvstore.operations.traits import Access, footprint
 
@@ -30,11 +31,6 @@ class Clipped(NamedTuple):
 
 def contains(start: bytes, end: bytes, key: bytes) -> bool:
     return start <= key and (not end or key < end)
-
-
-def overlap(start: bytes, end: bytes, other_start: bytes, other_end: bytes) -> tuple[bytes, bytes] | None:
-    low, high = max(start, other_start), min(end or other_end, other_end or end)
-    return (low, high) if not high or low < high else None
 
 
 def clipped_accesses(accesses: Sequence[Access], start: bytes, end: bytes) -> list[Access]:

@@ -6,8 +6,8 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from kvstore.base.key_ranges import overlap
 from kvstore.operations import Mutation
-from kvstore.operations.clipping import overlap
 from kvstore.operations.two_phase import Branch, KeyRange, Resolve
 from kvstore.recovery.findings import Finding
 from kvstore.recovery.references import PartSeen, References, Written

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import STAMP_AHEAD_MS_MAX
 from kvstore.operations import TxnDone
-from kvstore.operations.clipping import overlap
 from kvstore.operations.two_phase import Attempt, Branch, Decide, KeyRange
 from kvstore.recovery.findings import Finding, listing, range_text, time_text
 from kvstore.recovery.keyspace import Keyspace, Shard

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from kvstore.base.errors import TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
 from kvstore.runs.errors import RunConflict, UnreadableRecord
-from kvstore.runs.keys import RunKeys, end_of, escape_name
+from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.runs.records import FINISHED, Message, Run, decode, encode
 from kvstore.runs.retry import plan_retry
@@ -146,7 +146,7 @@ async def _delete_in_steps(store: Store, keys: RunKeys, record: bytes, last: lis
     unchanged = Compare(keys.record, "value", "==", record)
     cursor: bytes | None = keys.prefix
     while cursor is not None:
-        page = await store.scan_page(start=cursor, end=end_of(keys.prefix), limit=500, reverse=False)
+        page = await store.scan_page(start=cursor, end=prefix_end(keys.prefix), limit=500, reverse=False)
         step = Plan([unchanged], [Delete(0, item.key) for item in page.items if item.key != keys.record])
         if not await _commit(store, step):
             return
@@ -155,7 +155,7 @@ async def _delete_in_steps(store: Store, keys: RunKeys, record: bytes, last: lis
 
 
 def _delete_group(keys: RunKeys) -> DeleteRange:
-    return DeleteRange(0, keys.prefix, end_of(keys.prefix))
+    return DeleteRange(0, keys.prefix, prefix_end(keys.prefix))
 
 
 def _unindex(keys: RunKeys, run: Run) -> list[TxnOperation]:

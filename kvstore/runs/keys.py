@@ -22,6 +22,7 @@ import zlib
 from urllib.parse import unquote
 
 from kvstore.base.errors import Invalid
+from kvstore.base.key_ranges import prefix_end as prefix_end  # for kvstore.workflows, which may not import kvstore.base
 from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, TIME_MAX
 
 ROOT = b"workflows/"
@@ -57,11 +58,6 @@ def unescape(segment: bytes) -> str | None:
         return text if escape(text) == segment else None
     except (UnicodeError, Invalid):
         return None
-
-
-def end_of(prefix: bytes) -> bytes:
-    """The end of the range of a prefix that ends with a slash."""
-    return prefix[:-1] + b"0"
 
 
 def stamp(time: int) -> bytes:

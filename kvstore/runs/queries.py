@@ -14,7 +14,7 @@ from kvstore.base.limits import MIB
 from kvstore.operations import Item
 from kvstore.runs import keys as layout
 from kvstore.runs.errors import UnreadableRecord
-from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
 from kvstore.runs.store import Store, find, require, scan
@@ -123,7 +123,7 @@ async def _newest(store: Store, before: bytes) -> tuple[list[Item], bytes]:
     """Merge one page of each partition's index. Return the items and the next `before`, which is empty at the end."""
     pages = await asyncio.gather(
         *(
-            store.scan_page(start=one, end=one + before if before else end_of(one), limit=ROUND_KEYS, reverse=True)
+            store.scan_page(start=one, end=one + before if before else prefix_end(one), limit=ROUND_KEYS, reverse=True)
             for one in map(layout.started_prefix, range(layout.PARTITIONS))
         )
     )

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
-from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Entry, Message, decode
 from kvstore.runs.transitions import Stored
 
@@ -28,7 +28,7 @@ class Store(Protocol):
 async def scan(store: Store, prefix: bytes, *, start: bytes | None = None) -> AsyncIterator[Item]:
     cursor: bytes | None = start or prefix
     while cursor is not None:
-        page = await store.scan_page(start=cursor, end=end_of(prefix), limit=1_000, reverse=False)
+        page = await store.scan_page(start=cursor, end=prefix_end(prefix), limit=1_000, reverse=False)
         for item in page.items:
             yield item
         cursor = page.cursor

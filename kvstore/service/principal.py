@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
+from kvstore.base.key_ranges import prefix_end
 from kvstore.meta.policy import Access, Grant, Role
 from kvstore.operations import (
     Mutation,
@@ -53,10 +54,8 @@ class Principal:
         if self.role == "admin":
             return True
         for prefix in self._prefixes.get((keyspace, access), ()):
-            if start.startswith(prefix):
-                stem = prefix.rstrip(b"\xff")
-                if not stem or b"" < end <= stem[:-1] + bytes((stem[-1] + 1,)):
-                    return True
+            if start.startswith(prefix) and (not (limit := prefix_end(prefix)) or b"" < end <= limit):
+                return True
         return False
 
     def allows(self, keyspace: str, operations: Sequence[Mutation | ReadOperation]) -> bool:

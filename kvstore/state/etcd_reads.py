@@ -12,8 +12,8 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, SCAN_BYTES_MAX
-from kvstore.base.position import overlap
 from kvstore.operations import Failure, Result
 from kvstore.operations.etcd import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
 from kvstore.operations.etcd_selection import in_key_order, select

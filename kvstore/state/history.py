@@ -18,8 +18,9 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import KIB, MIB
-from kvstore.base.position import Piece, Position, overlap
+from kvstore.base.position import Piece, Position
 from kvstore.base.shards import ShardDescriptor, user_bounds
 from kvstore.state.pins import Pins, clipped
 from kvstore.storage.planes import BlockRange

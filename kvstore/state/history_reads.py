@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import MIB
-from kvstore.base.position import Position, overlap
+from kvstore.base.position import Position
 from kvstore.operations import (
     Change,
     ChangePage,

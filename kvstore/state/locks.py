@@ -15,9 +15,10 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import REASONS, Code
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.operations import Delete, Failure, LeasedPut, Put, TimedPut
-from kvstore.operations.clipping import clipped_accesses, contains, overlap
+from kvstore.operations.clipping import clipped_accesses, contains
 from kvstore.operations.leases import AttachKey
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.two_phase import Attempt, CommitRecord, Prepare

@@ -14,8 +14,8 @@ from collections.abc import Hashable, Iterator
 from itertools import accumulate
 from typing import NamedTuple
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import MIB
-from kvstore.base.position import overlap
 from kvstore.operations import Found
 from kvstore.operations.keys import EtcdFound
 from kvstore.operations.snapshots import Lifetime

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
-from kvstore.base.position import overlap
 from kvstore.operations import Failure, Found, Item
 from kvstore.operations.snapshots import PageAt, ScanAt
 from kvstore.state.apply import Executor

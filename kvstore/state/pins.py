@@ -15,7 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Code
-from kvstore.base.position import Position, overlap
+from kvstore.base.key_ranges import overlap
+from kvstore.base.position import Position
 from kvstore.operations import Failure
 from kvstore.operations.snapshots import ChangePin
 

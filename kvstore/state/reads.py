@@ -8,6 +8,7 @@ Invariant: without concurrent writes, following the cursors visits every key of 
 
 from __future__ import annotations
 
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage
 from kvstore.state.data import ShardData
@@ -49,8 +50,4 @@ def scan_result(operation: Scan, page: Page, prefix: bytes, timers: Timers, leas
 
 def next_key(key: bytes, key_bytes_max: int = KEY_BYTES_MAX) -> bytes | None:
     """The smallest valid key after `key`, within the length limit, or None if there is none."""
-    if len(key) < key_bytes_max:
-        return key + b"\0"
-    # A maximum-length key cannot be extended, so increment the last byte that allows it.
-    head = key.rstrip(b"\xff")
-    return head[:-1] + bytes([head[-1] + 1]) if head else None
+    return key_after(key, key_bytes_max) or None

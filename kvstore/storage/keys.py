@@ -90,12 +90,6 @@ def shard_of(key: bytes) -> int:
     return int(shard)
 
 
-def prefix_end(prefix: bytes) -> bytes:
-    """The exclusive upper bound of keys with `prefix`, whose last byte must not be 0xff."""
-    assert prefix[-1] < 0xFF
-    return prefix[:-1] + bytes((prefix[-1] + 1,))
-
-
 def session_end(shard: int) -> bytes:
     """The exclusive upper bound of the shard's session keys."""
     return SESSION + _U64.pack(shard + 1)

@@ -13,7 +13,8 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.base.position import UNLISTED, Position, key_after
+from kvstore.base.key_ranges import key_after
+from kvstore.base.position import UNLISTED, Position
 from kvstore.base.resume_token import decode_token, encode_token
 from kvstore.operations import Change, Delta, Found
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvstore.client import Client
-from kvstore.runs.keys import end_of, parse_timed
+from kvstore.runs.keys import parse_timed, prefix_end
 from kvstore.workflows.worker_tasks import Retrier
 
 KEYS_MIN = 8
@@ -35,7 +35,7 @@ class Head:
         self.entries: list[Due] = []  # in key order
         self.delay_ms = 0  # how long due keys are left to other workers
         self._prefix = self._boundary = prefix
-        self._end = end_of(prefix)
+        self._end = prefix_end(prefix)
         self._on_change = on_change
         self._low = asyncio.Event()
         self._pause = 0.0

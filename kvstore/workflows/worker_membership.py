@@ -167,7 +167,7 @@ class Membership:
 
     async def _watch(self, partition: int) -> None:
         heads, runner = self._heads[partition], self._runner
-        async with self._kv.watch(start=min(heads), end=keys.end_of(keys.held_prefix(partition))) as events:
+        async with self._kv.watch(start=min(heads), end=keys.prefix_end(keys.held_prefix(partition))) as events:
             # Anything may have happened since an earlier watch failed.
             for stale in heads.values():
                 stale.reset()

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
 from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
-from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run
 from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Workflow
@@ -83,7 +83,7 @@ class Runner:
             raise UnreadableRecord("its due key holds the record of another run")
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
         with self._claiming(run) as claim:
-            read = Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
+            read = Scan(0, keys.prefix, prefix_end(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
             done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
             self._after_claim(run)
             if done.failed is not None:

@@ -8,7 +8,8 @@ import pytest
 
 from kvstore.base import resume_token
 from kvstore.base.errors import InvalidResumeToken
-from kvstore.base.position import UNLISTED, Position, key_after
+from kvstore.base.key_ranges import key_after
+from kvstore.base.position import UNLISTED, Position
 from kvstore.base.resume_token import decode_token, encode_token, origin_of, resumed_position
 from kvstore.operations import Change, Delta, Found
 from kvstore.wire.events import Tracker

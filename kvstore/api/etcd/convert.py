@@ -18,11 +18,6 @@ def key_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
     return key, max(key, range_end)
 
 
-def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
-    stem = prefix.rstrip(b"\xff")
-    return prefix, stem[:-1] + bytes((stem[-1] + 1,)) if stem else b""
-
-
 def key_value(item: KeyValue) -> Message:
     return pb.KeyValue(
         key=item.key,

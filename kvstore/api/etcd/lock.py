@@ -20,12 +20,12 @@ from msgspec.structs import replace
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
-from kvstore.api.etcd.convert import key_range, prefix_range
+from kvstore.api.etcd.convert import key_range
 from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.ranges import further_part
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.base.errors import KVError
-from kvstore.base.position import key_after
+from kvstore.base.key_ranges import key_after, prefix_end
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Mutation
 from kvstore.operations.etcd import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
@@ -61,7 +61,7 @@ class LockQueue:
     def __init__(self, batcher: Batcher, call: Call, name: bytes) -> None:
         self._batcher = batcher
         self._call = call
-        self._start, self._end = prefix_range(name + b"/")
+        self._start, self._end = name + b"/", prefix_end(name + b"/")
         self._waited = False
 
     async def watch(self) -> EventSource:

@@ -16,8 +16,8 @@ from kvstore.api.etcd.convert import key_range
 from kvstore.api.etcd.rpc import Call, Message
 from kvstore.api.etcd.watch_events import Frames, Options
 from kvstore.base.errors import KVError
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.position import key_after
 from kvstore.service.watch.watcher import RevisionWatch, Watcher
 
 QUIET_SECONDS = 4.0  # `progress_notify` passes on the hub's periodic report if nothing was sent for this long

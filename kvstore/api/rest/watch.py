@@ -28,9 +28,9 @@ from kvstore.api.http.sse import KEEPALIVE, RETRY, event_stream, message
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
 from kvstore.api.rest.cursors import Span, span_of
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KIB, Limits
 from kvstore.base.long_work import Slices
-from kvstore.base.position import key_after
 from kvstore.base.shares import Shares
 from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource

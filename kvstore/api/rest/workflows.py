@@ -33,7 +33,7 @@ from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, Limits
 from kvstore.meta.policy import Access
 from kvstore.runs import control, queries
-from kvstore.runs.keys import ROOT, end_of
+from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.transitions import new_run
 from kvstore.runs.views import to_json
@@ -108,7 +108,7 @@ class WorkflowEndpoint:
         if access == "write":
             refuse_conditions(request)
         service = self._service.acting_for(caller_of(request))
-        service.check_range(keyspace, access, ROOT, end_of(ROOT))
+        service.check_range(keyspace, access, ROOT, prefix_end(ROOT))
         return RunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
 
     async def _body(self, request: web.Request, kind: type[_T]) -> _T:

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import COST_BYTES, KIB, MIB
-from kvstore.base.position import UNLISTED, Position, key_after
+from kvstore.base.position import UNLISTED, Position
 from kvstore.operations import Change, Delta, encode
 from kvstore.operations.traits import SCANNED_PER_COST
 

@@ -19,10 +19,11 @@ from itertools import count
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import MIB
 from kvstore.base.long_work import Slices, Steps, finish
 from kvstore.base.metrics import Metrics
-from kvstore.base.position import UNLISTED, Position, overlap
+from kvstore.base.position import UNLISTED, Position
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
 from kvstore.service.watch.deltas import (

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.base.errors import Compacted, KVError, Unavailable
+from kvstore.base.key_ranges import overlap
 from kvstore.base.long_work import finish
-from kvstore.base.position import UNLISTED, overlap
+from kvstore.base.position import UNLISTED
 from kvstore.base.shards import Route
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta

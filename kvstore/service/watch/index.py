@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from itertools import takewhile
 from operator import eq
 
+from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.position import key_after
 from kvstore.operations import Change
 from kvstore.service.watch.watcher import Group
 

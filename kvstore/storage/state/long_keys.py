@@ -21,8 +21,9 @@ from itertools import repeat
 import lmdb
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
-from kvstore.storage.keys import DATA, LONG, prefix_end
+from kvstore.storage.keys import DATA, LONG
 from kvstore.storage.planes import without_plane
 
 HEAD_BYTES = 510

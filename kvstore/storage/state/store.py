@@ -23,11 +23,12 @@ from typing import Any
 import lmdb
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
-from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, prefix_end, session_end, session_prefix, shard_of
+from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, session_end, session_prefix, shard_of
 from kvstore.storage.lmdb_env import grow_map, load_failure, open_environment, sizes, write_failure
 from kvstore.storage.pace import FreePacer, Pace, Pacer
 from kvstore.storage.planes import HISTORY
