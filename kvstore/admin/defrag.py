@@ -16,8 +16,12 @@ class DefragAdmin:
         self._name = name
         self._peers = peers
         self._members = members
-        self.local: Defragmenter | None = None  # set by a node whose stores are files
+        self.local: Defragmenter | None = None
         self.handlers = [calls.defrag.handled_by(self._defragment_here)]
+
+    def attach(self, local: Defragmenter) -> None:
+        """Only a node whose stores are files has a defragmenter."""
+        self.local = local
 
     async def defragment(self, name: str) -> dict[str, Any]:
         """Needs no quorum. Raises KVError."""

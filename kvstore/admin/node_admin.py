@@ -51,6 +51,7 @@ from kvstore.meta.members import Records, read_records
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Mutation, Result
 from kvstore.placement.coordinator import Coordinator
+from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
@@ -77,7 +78,7 @@ class NodeAdmin:
         self._router = router
         self._peers = peers
         self._gossip = gossip
-        self.coordinator: Coordinator | None = None
+        self._coordinator: Coordinator | None = None
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.retention = Retention(host, peers, self.policy.cache)
         self.renewal_backlog = RenewalBacklog(router, peers)
@@ -86,7 +87,7 @@ class NodeAdmin:
         self.keyspaces = KeyspaceAdmin(
             host, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
         )
-        router.find_keyspace = self.keyspaces.find
+        router.attach_directory(self.keyspaces)
         self.backups = ShardBackups(host)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
@@ -126,6 +127,11 @@ class NodeAdmin:
             host, environment, router,
             node=self, placement=self.placement, merges=self.merges, consistency=self.consistency,
         )  # fmt: skip
+
+    def attach(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
+        """Add the two components that are built on this one. Call before the node serves."""
+        self._coordinator = coordinator
+        self.placement.placement_service = placement_service
 
     @cached_property
     def defrag(self) -> DefragAdmin:
@@ -227,7 +233,7 @@ class NodeAdmin:
 
     def local_records(self) -> Records | None:
         """The records in the local meta replica, or None if there is no usable one."""
-        return self.coordinator.records() if self.coordinator is not None else None
+        return self._coordinator.records() if self._coordinator is not None else None
 
     async def _records_here(self) -> calls.MemberRecords:
         records = self.local_records()

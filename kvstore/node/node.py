@@ -213,6 +213,7 @@ class Node:
         router = self._make_router(environment, host, shard_map, peers, stores, started_ms)
         placement_service = self._make_placement_service(environment, host, transport, stores)
         coordinator = self._make_coordinator(environment, host, transport, placement_service)
+        self.admin.attach(coordinator, placement_service)
         events = NodeEvents(gossip, shard_map, placement_service, coordinator, self.admin.merges)
         host.report_to(events)
         gossip.report_to(events)
@@ -302,7 +303,8 @@ class Node:
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(watch_disk(self.host, environment, stores), "disk-watch")
         if stores.make_defragmenter is not None:
-            self.admin.defrag.local = defragmenter = stores.make_defragmenter(self.host)
+            defragmenter = stores.make_defragmenter(self.host)
+            self.admin.defrag.attach(defragmenter)
             self._spawn(defragmenter.run(), "defrag")
 
     # -- I/O components, which the simulation replaces
@@ -456,7 +458,7 @@ class Node:
         self, environment: Environment, host: HostDriver, transport: NodeTransport, stores: NodeStores
     ) -> PlacementService:
         placement = self.admin.placement
-        placement_service = PlacementService(
+        return PlacementService(
             host,
             environment,
             placement,
@@ -465,13 +467,11 @@ class Node:
             send=placement.send_report,
             set_snapshot_rate=transport.set_snapshot_rate,
         )
-        placement.placement_service = placement_service
-        return placement_service
 
     def _make_coordinator(
         self, environment: Environment, host: HostDriver, transport: NodeTransport, placement_service: PlacementService
     ) -> Coordinator:
-        coordinator = Coordinator(
+        return Coordinator(
             host,
             environment,
             self.admin,
@@ -480,8 +480,6 @@ class Node:
             set_peers=transport.set_peers,
             on_refused=self.on_fatal,
         )
-        self.admin.coordinator = coordinator
-        return coordinator
 
     def on_log_commit(self, seconds: float, batches: int) -> None:
         self.metrics.fsync_seconds.observe(seconds)

@@ -7,8 +7,9 @@ Invariant: `send` retries redirects and temporary refusals until the caller's de
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 import msgspec
 
@@ -56,6 +57,11 @@ RETRY_SECONDS_MAX = 0.2
 STAMP_AGE_MS = 50  # negligible beside the 5 s by which a client's clock may be ahead
 
 
+class KeyspaceDirectory(Protocol):
+    async def find(self, name: str, /) -> int:
+        """Ask the meta group for the number of a keyspace that this node does not know. Raises NotFound."""
+
+
 class ShardRouter:
     """Trusts its callers: requests from clients pass through `service.Service` first."""
 
@@ -69,8 +75,10 @@ class ShardRouter:
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)
         self.keyspaces = shard_map.keyspaces
-        self.find_keyspace: Callable[[str], Awaitable[int]] = _unknown
-        """Asks the meta group for a keyspace that this node does not know. Raises NotFound."""
+        self._directory: KeyspaceDirectory | None = None
+
+    def attach_directory(self, directory: KeyspaceDirectory) -> None:
+        self._directory = directory
 
     # -- frames that name their shard ------------------------------------------------------------------------------
 
@@ -146,7 +154,11 @@ class ShardRouter:
     async def keyspace_number(self, name: str) -> int:
         """Raises NotFound."""
         number = self.keyspaces.numbers().get(name)
-        return await self.find_keyspace(name) if number is None else number
+        if number is not None:
+            return number
+        if self._directory is None:
+            raise NotFound(f"keyspace {name!r} does not exist")
+        return await self._directory.find(name)
 
     async def query(
         self,
@@ -376,7 +388,3 @@ class ShardRouter:
             self._stamps_ms = (environment.cluster_time.for_clients(stamps, applied), furthest)
             self._stamped_at_ms = now_ms
         return self._stamps_ms
-
-
-async def _unknown(keyspace: str) -> int:
-    raise NotFound(f"keyspace {keyspace!r} does not exist")
