@@ -274,3 +274,10 @@ async def test_paths_and_methods_that_are_not_there(api: Served) -> None:
     response, body = await api.call("POST", "/v1/kv/default/k", data=b"v")
     assert (response.status, response.headers["Allow"]) == (405, "DELETE,GET,HEAD,PUT")
     assert json.loads(body)["code"] == "INVALID"
+
+
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+async def test_an_unsupported_expectation_gets_a_problem_document(api, method):
+    response, _ = await api.call(method, "/v1/kv/default/a", headers={"Expect": "something"})
+    assert (response.status, response.content_type) == (417, "application/problem+json")
+    assert not api.router.calls
