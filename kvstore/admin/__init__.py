@@ -1,10 +1,15 @@
-"""Administrative operations, cluster observation and the event log.
+"""Administrative operations, the distribution of the policy, keyspace usage, and cluster observation.
 
-Read node_admin first: it is the entry point, and routes each operation to the leader that must run it. The operations
-are in status, membership, shards (with splits and merges), keyspaces, placement, defrag and consistency/. observation
-and event_log feed the dashboard. peer_api is the HTTP client for requests between nodes.
+Read calls first: it declares every operation between nodes. Then node_admin, the entry point, which routes each one to
+the node that must run it. rpc validates and dispatches calls, and peer_api carries them over HTTP.
 
-Invariant: any node accepts any operation. A `_*_here` handler runs on the responsible node or raises NotLeader.
-Invariant: the keys of each `operations` table, and the handlers' argument names, are part of the peer API. Older nodes
-           reject arguments that they do not know.
+Members: membership, member_requests. Shards: shards, merges, placement, consistency/.
+Keyspaces: keyspaces, keyspace_deletion; their limits and usage in tenants, tenant_reports, tenant_usage.
+Policy: policy, credentials. Notices to shard leaders: retention, renewal_backlog.
+Monitoring: status, health, observation, event_log.
+
+To add an operation, declare it in calls, list its handler in a module's `handlers`, and pin its encoded form in
+tests/admin/test_calls.py.
+
+Invariant: any node accepts any administrative request. A handler runs on the responsible node or raises KVError.
 """

@@ -1,13 +1,23 @@
-"""The interface through which the operation modules use `NodeAdmin` without importing it."""
+"""How the operation modules use `NodeAdmin` without importing it, and how the meta leader reads and writes records.
+
+Those reads and writes bypass the checks that keep clients out of the system keyspace.
+"""
 
 from __future__ import annotations
 
 from typing import Protocol
 
+import msgspec
+
+from kvstore import operations as ops
+from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.rpc import Call, R
+from kvstore.base.errors import NotLeader, Timeout, Unavailable
 from kvstore.meta.members import Records
-from kvstore.operations import Mutation, Result
+from kvstore.operations import Failure, Mismatch, Mutation, Result
 from kvstore.replica.replica import Replica
+from kvstore.router.router import ShardRouter
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
 
 
 class NodeAccess(Protocol):
@@ -21,3 +31,43 @@ class NodeAccess(Protocol):
     def node_id(self, node: str) -> str: ...
     async def bind_founders(self) -> None: ...
     async def write_meta(self, operation: Mutation) -> Result: ...
+
+
+async def catch_up_meta(router: ShardRouter, replica: Replica) -> None:
+    """Wait until the local state includes every acknowledged write. Raises NotLeader."""
+    assert replica.state is not None
+    frame = Read(
+        id=0,
+        shard=replica.group,
+        version=replica.state.descriptor.version,
+        timeout_ms=META_TIMEOUT_MS,
+        max_staleness_ms=LINEARIZABLE,
+        operations=msgspec.Raw(ops.encode([ops.Get(0, b"members/")])),  # any key will do
+    )
+    answer = await router.ask_here(frame)
+    if isinstance(answer, Refused):
+        raise NotLeader(answer.message)
+
+
+async def commit_meta(router: ShardRouter, replica: Replica, operation: Mutation) -> Result:
+    """Commit one mutation of the cluster records. Raises KVError."""
+    assert replica.state is not None
+    frame = Mutate(
+        id=0,
+        shard=replica.group,
+        version=replica.state.descriptor.version,
+        timeout_ms=META_TIMEOUT_MS,
+        session=b"",
+        low=0,
+        issued_at=0,
+        operations=msgspec.Raw(ops.encode([operation])),
+    )
+    answer = await router.ask_here(frame)
+    if isinstance(answer, Refused):
+        raise NotLeader(answer.message) if answer.definite else Timeout(answer.message)
+    result = answer.results[0]
+    if isinstance(result, Failure):
+        raise Unavailable(result.message)
+    if isinstance(result, Mismatch):
+        raise Unavailable("a cluster record was modified concurrently; try again")
+    return result

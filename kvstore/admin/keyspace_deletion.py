@@ -15,8 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.admin import calls, meta_group
-from kvstore.admin.access import NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess, catch_up_meta
 from kvstore.admin.calls import META_SECONDS_MAX
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
@@ -118,7 +118,7 @@ class KeyspaceDeletion:
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
     async def _current_meta(self) -> ShardState:
-        await meta_group.catch_up(self._router, self._node.led(META_SHARD))
+        await catch_up_meta(self._router, self._node.led(META_SHARD))
         state = self._node.led(META_SHARD).state
         assert state is not None
         return state

@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from kvstore import __version__
-from kvstore.admin import calls, meta_group
-from kvstore.admin.access import NodeAccess
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess, catch_up_meta
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import (
@@ -213,5 +213,5 @@ class MembershipAdmin:
     async def _current_records(self) -> Records:
         """Read the records linearizably. A newly elected or deposed leader may have stale records, and a node that
         is refused because of them would exit."""
-        await meta_group.catch_up(self._router, self._node.led(META_SHARD))
+        await catch_up_meta(self._router, self._node.led(META_SHARD))
         return self._node.led_records()

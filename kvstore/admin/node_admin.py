@@ -15,13 +15,13 @@ from typing import Any
 
 from prometheus_client import generate_latest
 
-from kvstore.admin import calls, meta_group
+from kvstore.admin import calls
+from kvstore.admin.access import commit_meta
 from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
-from kvstore.admin.defrag import DefragAdmin
 from kvstore.admin.keyspaces import KeyspaceAdmin
-from kvstore.admin.member_reports import MemberReports
+from kvstore.admin.member_requests import DefragAdmin, MemberReports
 from kvstore.admin.membership import MembershipAdmin
 from kvstore.admin.merges import MergeAdmin
 from kvstore.admin.observation import Observation
@@ -252,7 +252,7 @@ class NodeAdmin:
 
     async def write_meta(self, operation: Mutation) -> Result:
         """Commit one mutation of the cluster records; this node must be the meta leader. Raises KVError."""
-        return await meta_group.write(self._router, self.led(META_SHARD), operation)
+        return await commit_meta(self._router, self.led(META_SHARD), operation)
 
     # -- see admin/status --------------------------------------------------------------------------------------------
 
@@ -310,7 +310,7 @@ class NodeAdmin:
     async def check_consistency(self, shard: int) -> dict[str, Any]:
         return await self._shards.check_consistency(shard)
 
-    # -- see admin/defrag and admin/placement ------------------------------------------------------------------------
+    # -- see admin/member_requests and admin/placement ---------------------------------------------------------------
 
     async def defragment(self, name: str) -> dict[str, Any]:
         return await self.defrag.defragment(name)

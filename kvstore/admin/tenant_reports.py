@@ -11,16 +11,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections.abc import Callable, Container
+from functools import partial
 
 from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
-from kvstore.base.errors import KVError
+from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.placement.execution.split_point import record_sizes
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 from kvstore.state.shard import ShardState
@@ -30,6 +33,8 @@ FULL_ROUND_SECONDS = 2.0  # for keyspaces without limits, whose usage is only di
 COLLECTORS_TRIED = 3
 FLUSH_SECONDS = 5.0
 NEAR_QUOTA_FLUSH_SECONDS = 1.0
+RECOUNT_SECONDS = 1.0
+SLICE_PAUSE_SECONDS = 0.005
 
 
 class TenantReports:
@@ -153,3 +158,47 @@ def _size_of(replica: Replica, state: ShardState) -> ShardSize:
     stored = state.flushed_bytes + leases * LEASE_BYTES  # added here, so that a collector of any version counts it
     pins = 0 if state.history is None else len(state.history.pins)
     return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, leases, state.session_count, pins)
+
+
+class ShardRecount:
+    """Corrects the sizes of shards that count towards a quota.
+
+    Each replica divides its size at a split by its own estimate. The errors cancel out on one node, but not between
+    leaders on different nodes, and could keep an emptied keyspace over its quota. Flushes count exactly, so one scan is
+    enough.
+
+    Invariant: a count is used only if the shard did not change during the scan and has nothing left to flush.
+    """
+
+    def __init__(self, host: HostDriver, keyspaces: Callable[[], Container[int]]) -> None:
+        self._host = host
+        self._keyspaces = keyspaces
+        self._counted: dict[int, int] = {}  # the shard version, for groups that this node has led since their count
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(RECOUNT_SECONDS)
+            keyspaces = self._keyspaces()
+            led = [one for one in self._host.core.replicas.values() if one.is_leader] if keyspaces else []
+            self._counted = {one.group: self._counted[one.group] for one in led if one.group in self._counted}
+            for replica in led:
+                if replica.state is not None and replica.state.descriptor.keyspace in keyspaces:
+                    with contextlib.suppress(DamagedRecord):  # reads and consistency checks report it
+                        await self._count(replica, replica.state)
+
+    async def _count(self, replica: Replica, state: ShardState) -> None:
+        shard, applied = state.descriptor, state.applied_index
+
+        def unchanged() -> bool:
+            return replica.is_leader and replica.state is state and state.applied_index == applied
+
+        if state.dirty or self._counted.get(replica.group) == shard.version:
+            return
+        total, pause = 0, partial(asyncio.sleep, SLICE_PAUSE_SECONDS)
+        async for _, size in record_sizes(self._host.environment.state_store, shard.start, shard.end, pause):
+            if not unchanged():
+                return
+            total += size
+        if unchanged() and not self._host.flusher.in_flight:
+            state.grow(total - state.flushed_bytes)
+            self._counted[replica.group] = shard.version

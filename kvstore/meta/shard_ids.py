@@ -3,7 +3,7 @@
 Invariant: an id is allocated at most once, to the attempt whose compare-and-set advanced the counter. If the reply is
            lost, the retry takes a new id and the old one stays unused. Recovery from an old copy of the meta group
            raises the counter above every id that the survivors have seen (recovery/carry_out).
-Called by: admin/splits and admin/keyspaces on the meta leader; recovery.
+Called by: admin/shards and admin/keyspaces on the meta leader; recovery.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from aiohttp import web
 
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
-from kvstore.admin.shard_recount import ShardRecount
+from kvstore.admin.tenant_reports import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import StartRefused, StorageFault

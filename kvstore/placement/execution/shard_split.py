@@ -3,7 +3,7 @@
 Invariant: safety does not depend on this module. The command is conditional on the shard epoch, so at most one attempt
            succeeds, although each retry uses a new child id.
 Invariant: splitting at the shard's existing end key succeeds without changing anything.
-Called by: admin/splits.
+Called by: admin/shards.
 """
 
 from __future__ import annotations
