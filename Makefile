@@ -32,7 +32,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-slow test-all lint sim bench scale load docs secret credentials compose-test jepsen jepsen-long saga bugs lock clean
+.PHONY: bytecode run test test-slow test-all lint sim bench scale load docs secret credentials compose-test jepsen jepsen-long saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -66,10 +66,16 @@ lint: $(VENV)/installed-test
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy raft kvstore jepsen benchmarks
 
+# Caches the bytecode once, on the core that mypy leaves idle. Otherwise each worker would compile everything.
+bytecode: $(VENV)/installed-test
+	@$(BIN)/python -m compileall -q raft kvstore jepsen
+	@$(BIN)/python -m pytest --collect-only -m 'not slow' >/dev/null || true
+
 # A shared disk can stall fsync for longer than a client's timeout, so the quick tests use memory if 8 GiB are free.
 # The slow tests use the disk.
 MEMORY_TMP = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8388608 { print "TMPDIR=/dev/shm" }')
-test: lint
+test: $(VENV)/installed-test
+	@$(MAKE) --no-print-directory -j2 lint bytecode
 	$(if $(shell grep -s ' /dev/shm .*noexec' /proc/mounts),,$(MEMORY_TMP)) $(PYTEST) -m 'not slow' $(PYTEST_ARGS)
 
 test-slow: $(VENV)/installed-test

@@ -7,6 +7,7 @@ clone. A file runs on one worker, so that its module-scoped fixtures, some of th
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from collections.abc import Generator
@@ -15,6 +16,8 @@ from types import FrameType
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.required_tools"]
 
 FOLDER = Path(__file__).parent
 SLOW_FILES = {
@@ -66,6 +69,25 @@ def pytest_configure() -> None:
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, lambda *_: None)  # still ignored here, but exec resets a handler to the default
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Every worker imports every file that it collects, so the quick tier leaves out those that are slow throughout."""
+    if config.getoption("markexpr") != "not slow" or not collection_path.is_relative_to(FOLDER):
+        return None
+    return collection_path.relative_to(FOLDER).as_posix() in SLOW_FILES or None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and test items live until the end. Frozen, they cost the garbage collector nothing during the tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m and xdist read the markers

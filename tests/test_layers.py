@@ -6,6 +6,7 @@ Method: the imports are read from the source by ast, those inside functions too.
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import re
 import sys
@@ -67,9 +68,14 @@ def _name(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
+@functools.cache
+def _statements(path: Path) -> list[ast.Import | ast.ImportFrom]:
+    return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
 def _imports(path: Path) -> set[str]:
     names: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in _statements(path):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -86,18 +92,18 @@ def _layer(module: str) -> int | None:
     return None
 
 
-@pytest.mark.parametrize("path", _modules(), ids=_name)
-def test_imports_go_to_earlier_layers(path: Path) -> None:
-    own = _layer(_name(path))
-    if own is None:
-        assert _name(path) == "kvstore", f"{path} is in no layer: add it to LAYERS"
-        return
-    for module in _imports(path):
-        layer = _layer(module)
-        if layer is not None:
-            assert layer <= own, f"{_name(path)} imports {module}, which is a later layer"
-            if LAYERS[own] in ONLY_BASE:
-                assert LAYERS[layer] in (*ONLY_BASE, *SHARED), f"{_name(path)} imports {module}"
+def test_imports_go_to_earlier_layers() -> None:
+    for path in _modules():
+        own = _layer(_name(path))
+        if own is None:
+            assert _name(path) == "kvstore", f"{path} is in no layer: add it to LAYERS"
+            continue
+        for module in _imports(path):
+            layer = _layer(module)
+            if layer is not None:
+                assert layer <= own, f"{_name(path)} imports {module}, which is a later layer"
+                if LAYERS[own] in ONLY_BASE:
+                    assert LAYERS[layer] in (*ONLY_BASE, *SHARED), f"{_name(path)} imports {module}"
 
 
 @pytest.mark.parametrize("path", sorted(ROOT.glob("raft/*.py")), ids=_name)
@@ -105,7 +111,7 @@ def test_raft_is_pure(path: Path) -> None:
     allowed = PURE_STDLIB | {"raft"} | PURE_VALUES.keys()
     foreign = {module for module in _imports(path) if module.split(".")[0] not in allowed}
     assert not foreign, f"{path.name} imports {foreign}"
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in _statements(path):
         if isinstance(node, ast.Import):
             assert not {one.name for one in node.names} & PURE_VALUES.keys(), f"{path.name} imports more than values"
         elif isinstance(node, ast.ImportFrom) and node.module in PURE_VALUES:
@@ -165,7 +171,7 @@ def test_no_import_cycles() -> None:
     }
     graph = {name: set() for name in paths}
     for name, path in paths.items():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in _statements(path):
             if isinstance(node, ast.Import):
                 graph[name] |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom):

@@ -27,12 +27,17 @@ BANNED = {
 }
 
 
-def _id(path: Path) -> str:
-    return str(path.relative_to(ROOT))
+def test_source_is_tidy() -> None:
+    problems = []
+    for path in SOURCES:
+        try:
+            _check_tidy(path)
+        except AssertionError as error:
+            problems.append(f"{path.relative_to(ROOT)}: {str(error).splitlines()[0]}")
+    assert problems == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=_id)
-def test_source_is_tidy(path: Path) -> None:
+def _check_tidy(path: Path) -> None:
     text = path.read_text()
     tree = ast.parse(text)
     assert path.stem not in EMPTY_NAMES, "a file is called by a noun of its own"
@@ -44,6 +49,8 @@ def test_source_is_tidy(path: Path) -> None:
             assert lines <= FUNCTION_LINES_MAX, f"{node.name} has {lines} lines; a function fits a screen"
     for pattern, why in BANNED.items():
         if "print" in pattern and path.is_relative_to(ROOT / "kvstore" / "cli"):
+            continue
+        if "sleep" in pattern and path == ROOT / "kvstore" / "testing" / "polling.py":  # for blocking tests
             continue
         found = re.search(pattern, text)
         assert found is None, f"line {text[: found.start()].count(chr(10)) + 1}: {found.group()} ({why})"
