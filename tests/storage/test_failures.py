@@ -423,8 +423,10 @@ async def test_an_fsync_that_fails(tmp_path: Path) -> None:
 @contextmanager
 def fuse_folder(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """(folder, control file): a pass-through folder that fails as the control file says."""
-    if os.geteuid() != 0 or not Path("/dev/fuse").exists() or shutil.which("fusermount3") is None:
-        pytest.skip("FUSE needs root, /dev/fuse and fusermount3 (Debian: fuse3)")
+    if os.geteuid() != 0 or not Path("/dev/fuse").exists():
+        pytest.skip("FUSE needs root and /dev/fuse")
+    if shutil.which("fusermount3") is None:
+        pytest.skip("fusermount3 is not installed (Debian: fuse3)")
     pytest.importorskip("mfusepy", reason="mfusepy is not installed")  # it looks for libfuse, and fails without
     root, mount, control = tmp_path / "root", tmp_path / "mount", tmp_path / "control"
     root.mkdir()
