@@ -1,7 +1,7 @@
-"""A router and an admin without a cluster: one dict with revisions, cut into shards wherever a test says so.
+"""A router and an admin without a cluster. The router serves real shards, cut wherever a test says.
 
-It keeps the promises of service/protocol.py (reply exactly once, on the loop) and the rules of kvstore/operations, in
-the plainest way, so that it serves as an oracle too. What a test wants to go wrong it sets: `refuse`, `hold`, `fail`.
+It keeps the promises of service/protocol.py (reply exactly once, on the loop). Tests inject faults with `refuse`,
+`hold` and `fail`.
 """
 
 from __future__ import annotations
@@ -22,43 +22,20 @@ from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_edits import settings_of
 from kvstore.operations import (
-    Batch,
-    BatchDone,
-    Cas,
-    Change,
-    Count,
-    Counted,
     Delete,
-    DeleteRange,
-    Failure,
-    Found,
     Get,
-    GetAt,
-    GetTtl,
-    HistoryPage,
-    Incr,
-    Item,
-    KeyHistory,
-    Mismatch,
     Mutation,
-    Page,
     Put,
-    RangeDeleted,
     ReadOperation,
-    Restore,
-    Restored,
     Result,
-    Scan,
-    ScanKeys,
-    SetTtl,
-    Txn,
-    TxnDone,
     decode_mutations,
     decode_reads,
-    leases,
+    first_key,
 )
 from kvstore.operations.snapshots import SnapshotTaken, TakeSnapshot
 from kvstore.service.protocol import ReplyTo
+from kvstore.state.apply import STALE_ROUTE
+from kvstore.state.command import Write
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
@@ -66,171 +43,55 @@ from kvstore.storage.state.chunks import encode_chunk
 from kvstore.wire.stream import Mutate, Read, Refused, Results, Routes
 from tests.api.fake_credentials import credentials_in_memory
 from tests.api.fake_watch import FakeSource
+from tests.state.memory_shard import MemoryShard, Records, memory_store
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
-STALE = Failure(int(Code.STALE_ROUTE), "the range has changed")
 
 
-class DictShards:
-    """The state: revisions as the store counts them, and results by (session, seq). No TTLs or past values.
-
-    Transactions, leases and snapshots only get results of the right type, for the OpenAPI tests.
-    """
+class Shards:
+    """The default keyspace. Each operation goes to the shard that now holds its first key."""
 
     def __init__(self, cuts: Sequence[bytes] = ()) -> None:
-        self.data: dict[bytes, Found] = {}
-        self.revision = 0
-        self.answers: dict[tuple[bytes, int], Result] = {}
-        self.bounds: list[tuple[bytes, bytes]] = []
-        self.version = 0
-        self.cut(cuts)
+        store = memory_store()
+        self.data = Records(store)
+        bounds = itertools.pairwise([b"", *cuts, b""])
+        self._shards = [MemoryShard.create(store, 2 + i, start, end) for i, (start, end) in enumerate(bounds)]
 
     def cut(self, cuts: Sequence[bytes]) -> None:
-        """Shards [b"", cuts[0]), [cuts[0], cuts[1]), ..."""
-        edges = [b"", *cuts, b""]
-        self.version += 1
-        self.bounds = list(itertools.pairwise(edges))
+        """Merge all shards, then split at these keys."""
+        first, *others = self._shards
+        for other in others:
+            first.merge(other)
+        first.raise_version()  # also when nothing merged
+        self._shards = [first]
+        for key in cuts:
+            self._shards.append(self._shards[-1].split(key, self._shards[-1].id + 1))
 
-    def shard_of(self, key: bytes) -> int:
-        return next(i for i, (start, end) in enumerate(self.bounds) if start <= key and (not end or key < end))
-
-    def inside(self, start: bytes, end: bytes) -> bool:
-        """Whether the range lies in the shard of its start; an end of b"" is the shard's end."""
-        shard_end = self.bounds[self.shard_of(start)][1]
-        return not end or not shard_end or end <= shard_end
-
-    def mutate(self, operation: Mutation, session: bytes) -> Result:
-        known = self.answers.get((session, operation.seq)) if session else None
-        if known is not None:
-            return known
-        result = self._mutate(operation)
-        if session and result is not STALE:
-            self.answers[session, operation.seq] = result
-        return result
-
-    def _mutate(self, operation: Mutation) -> Result:
-        if isinstance(operation, Batch):
-            return self._batch(operation)
-        if isinstance(operation, DeleteRange):
-            return self._delete_range(operation)
-        if isinstance(operation, Restore):
-            return self._restore(operation)
-        if isinstance(operation, Txn):
-            results = [self.read(one) if isinstance(one, Get | Scan) else self._mutate(one) for one in operation.then]
-            return TxnDone(None, results)
-        if isinstance(operation, leases.OfLease):
-            return leases.LeaseRevoked(True, True, 0) if isinstance(operation, leases.RevokeLease) else 1_000
-        current = self.data.get(operation.key)
-        if isinstance(operation, SetTtl):
-            return current.mod_revision if current else 0
-        if isinstance(operation, Incr):
-            if current and not current.value.isdigit():
-                return Mismatch(0, current)
-            total = int(current.value if current else 0) + operation.delta
-            self._change(Put(0, operation.key, b"%d" % total), self.revision + 1)
-            return self.data[operation.key]
-        if not self._holds(operation):
-            return Mismatch(0, self.data.get(operation.key))
-        return self._change(operation, self.revision + 1)
-
-    def _holds(self, operation: Put | Delete | Cas | Get) -> bool:
-        if not isinstance(operation, Cas):
-            return True
-        current = self.data.get(operation.key)
-        if operation.revision is not None:
-            return (current.mod_revision if current else 0) == operation.revision
-        return current is not None and current.value == operation.expected
-
-    def _change(self, operation: Put | Delete | Cas, revision: int) -> int:
-        """Returns the revision, 0 when nothing changed."""
-        value = None if isinstance(operation, Delete) else operation.value
-        old = self.data.get(operation.key)
-        if value is None:
-            if old is None:
-                return 0
-            del self.data[operation.key]
-        else:
-            self.data[operation.key] = Found(
-                value, revision, old.create_revision if old else revision, old.version + 1 if old else 1
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                one.id, 1, one.start, one.end, one.version, 1, 5, "n1", "127.0.0.1:7001", (("n1", "127.0.0.1:7001", 1),)
             )
-        self.revision = revision
-        return revision
-
-    def _batch(self, batch: Batch) -> Result:
-        for index, one in enumerate(batch.operations):
-            if not self._holds(one):
-                return Mismatch(index, self.data.get(one.key))
-        gets = [self.data.get(one.key) for one in batch.operations]
-        revision = self.revision + 1
-        results: list[int | Found | None] = [
-            found if isinstance(one, Get) else self._change(one, revision)
-            for one, found in zip(batch.operations, gets, strict=True)
+            for one in self._shards
         ]
-        return BatchDone(revision if self.revision == revision else 0, results)
 
-    def _delete_range(self, operation: DeleteRange) -> Result:
-        if not self.inside(operation.start, operation.end):
-            return STALE
-        keys = self.keys(operation.start, operation.end)
-        gone, rest = keys[: operation.limit], keys[operation.limit :]
-        for key in gone:
-            del self.data[key]
-        if gone:
-            self.revision += 1
-        return RangeDeleted(len(gone), self.revision if gone else 0, rest[0] if rest else None)
-
-    def _restore(self, operation: Restore) -> Result:
-        shard = self.shard_of(operation.key)
-        if any(self.shard_of(item.key) != shard for item in operation.records):
-            return STALE
-        for item in operation.records:
-            if item.key not in self.data or self.data[item.key].mod_revision < item.mod_revision:
-                self.data[item.key] = Found(item.value, item.mod_revision, item.create_revision, item.version)
-        self.revision = max(self.revision, operation.revision)
-        return Restored(self.revision, self.bounds[shard][1])
-
-    def keys(self, start: bytes, end: bytes) -> list[bytes]:
-        stop = end or self.bounds[self.shard_of(start)][1]
-        return [key for key in sorted(self.data) if start <= key and (not stop or key < stop)]
+    def mutate(self, operation: Mutation, session: bytes = b"", low: int = 0, issued_at: int = 0) -> Result:
+        shard = self._shard_of(operation)
+        write = Write(shard.version, session, low, issued_at, NO_OPERATIONS)
+        return shard.apply(write, [operation], stamp=STAMP_MS)[0]
 
     def read(self, operation: ReadOperation) -> Result:
-        if isinstance(operation, Get | GetAt):
-            return self.data.get(operation.key)
-        if isinstance(operation, leases.InspectLease | leases.ListLeases):
-            info = leases.LeaseInfo(1, 1_000, 500, "", 1, [b"a", b"\xff"])
-            return info if isinstance(operation, leases.InspectLease) else leases.LeasePage([info], None)
-        if isinstance(operation, TakeSnapshot):
+        if isinstance(operation, TakeSnapshot):  # the service takes snapshots, not a shard
             return SnapshotTaken("token")
-        if isinstance(operation, GetTtl):
-            return 0 if operation.key in self.data else None
-        if isinstance(operation, KeyHistory):
-            found = self.data.get(operation.key)
-            return HistoryPage([Change(operation.key, found.mod_revision, found, None)] if found else [], None, 0)
-        if not self.inside(operation.start, operation.end):
-            return STALE
-        page = self._scan(operation)
-        return Counted(len(page.items), page.cursor, page.revision) if isinstance(operation, Count) else page
+        return self._shard_of(operation).read([operation])[0]
 
-    def _scan(self, scan: Scan) -> Page:
-        keys = self.keys(scan.start, scan.end)
-        if scan.reverse:
-            keys.reverse()
-        items: list[Item] = []
-        size = 0
-        for key in keys:
-            if len(items) == scan.limit or size >= scan.bytes_max:
-                cursor = items[-1].key if scan.reverse else key
-                return Page(items, cursor, self.revision)
-            found = self.data[key]
-            value = b"" if isinstance(scan, ScanKeys) else found.value
-            items.append(Item(key, value, found.mod_revision, found.create_revision, found.version))
-            size += len(key) + len(found.value)
-        return Page(items, None, self.revision)
+    def _shard_of(self, operation: Mutation | ReadOperation) -> MemoryShard:
+        return next(shard for shard in self._shards if shard.covers(first_key(operation)))
 
 
 class FakeLeader:
-    """Fulfils `service.protocol.LeaderHere`."""
+    """Implements `service.protocol.LeaderHere`."""
 
     def __init__(self, router: FakeRouter) -> None:
         self._router = router
@@ -253,7 +114,7 @@ class FakeLeader:
         if refused is not None:
             reply(refused)
             return
-        router._later(lambda: reply(Results(0, STAMP_MS, [router.state.mutate(operation, session)])))
+        router._later(lambda: reply(Results(0, STAMP_MS, [router.state.mutate(operation, session, low, issued_at)])))
 
     def read(self, operation: Get, *, timeout_ms: int, reply: ReplyTo) -> None:
         router = self._router
@@ -269,12 +130,12 @@ class FakeLeader:
 
 
 class FakeRouter:
-    """Fulfils `service.protocol.DataService`."""
+    """Implements `service.protocol.DataService`."""
 
     def __init__(self, *, limits: Limits | None = None, cuts: Sequence[bytes] = ()) -> None:
         self.limits = limits or Limits()
-        self.state = DictShards(cuts)
-        self.known = (self.state.version, self.state.bounds)  # what the routes say; may be older than the truth
+        self.state = Shards(cuts)
+        self.known = self.state.routes()  # the router's view, which may be stale
         self.on_call: Callable[[], None] = lambda: None  # when an operation arrives
         self.refuse: Callable[[Mutate | Read], Refused | None] = lambda frame: None
         self.fail: BaseException | None = None  # raised by execute and query
@@ -308,8 +169,9 @@ class FakeRouter:
         except KVError as error:
             reply(Refused(frame.id, STAMP_MS, error.code, error.message, error.definite, error.retry_after_ms))
             return
+        session = frame.session, frame.low, frame.issued_at
         self._later(
-            lambda: reply(Results(frame.id, STAMP_MS, [self.state.mutate(one, frame.session) for one in operations]))
+            lambda: reply(Results(frame.id, STAMP_MS, [self.state.mutate(one, *session) for one in operations]))
         )
 
     def read(self, frame: Read, reply: ReplyTo) -> None:
@@ -371,7 +233,7 @@ class FakeRouter:
         if session and not issued_at:
             issued_at = STAMP_MS
         self._call(keyspace, operations, timeout_ms=timeout_ms, session=session, low=low, issued_at=issued_at)
-        return self._moved([self.state.mutate(one, session) for one in operations])
+        return self._moved([self.state.mutate(one, session, low, issued_at) for one in operations])
 
     async def query(
         self,
@@ -425,27 +287,22 @@ class FakeRouter:
     def _call(self, keyspace: str, operations: Sequence[Any], **rest: Any) -> None:
         self.calls.append({"keyspace": keyspace, "operations": operations, **rest})
         self.on_call()
-        self.known = (self.state.version, self.state.bounds)  # who asks with an old version is taught the new one
+        self.known = self.state.routes()  # a stale request refreshes the routes
         if self.fail is not None:
             raise self.fail
         if keyspace != "default":
             raise NotFound(f"there is no keyspace {keyspace!r}")
 
     def _moved(self, results: list[Result]) -> list[Result]:
-        """As the real router: a stale route has been followed, and what is stale still is told."""
-        if results == [STALE]:
+        """Like the real router, raise if the range still spans shards after following the route."""
+        if results == [STALE_ROUTE]:
             raise StaleRoute
         return results
 
     # -- what there is
 
     def routes(self) -> tuple[int, dict[str, int], list[Route]]:
-        version, bounds = self.known
-        routes = [
-            Route(2 + i, 1, start, end, version, 1, 5, "n1", "127.0.0.1:7001", (("n1", "127.0.0.1:7001", 1),))
-            for i, (start, end) in enumerate(bounds)
-        ]
-        return self.routes_version, {"default": 1}, routes
+        return self.routes_version, {"default": 1}, self.known
 
     def routing(self, since: int = 0) -> Routes:
         version, keyspaces, routes = self.routes()
@@ -455,7 +312,7 @@ class FakeRouter:
         return Routes(0, version, keyspaces, routes, nodes)
 
     def change_routes(self) -> None:
-        """Another version; whoever waits hears of it."""
+        """Raise the routes version and wake the waiters."""
         self.routes_version += 1
         self.end_watches()
 
@@ -517,7 +374,7 @@ OPERATOR = {
 
 
 class FakePlacement:
-    """Fulfils `service.protocol.Placement`, for the members and the calls of a FakeAdmin."""
+    """Implements `service.protocol.Placement`, for the members and the calls of a FakeAdmin."""
 
     def __init__(self, admin: FakeAdmin) -> None:
         self._admin = admin
@@ -565,7 +422,7 @@ class FakePlacement:
 
 
 class FakeObservation:
-    """Fulfils `service.protocol.Observation`; a test sets what it answers, or `fail`."""
+    """Implements `service.protocol.Observation`; a test sets what it answers, or `fail`."""
 
     def __init__(self) -> None:
         self.fail: KVError | None = None
@@ -588,7 +445,7 @@ class FakeObservation:
 
 
 class FakeBackup:
-    """Fulfils `service.protocol.BackupSource`: a block with a key a piece, or what `fail` says instead of the last."""
+    """Implements `service.protocol.BackupSource`: one key per chunk; `fail` replaces the last chunk."""
 
     def __init__(self, backups: FakeBackups, keys: Sequence[bytes], start: bytes, end: bytes) -> None:
         self._backups = backups
@@ -620,7 +477,7 @@ class FakeBackup:
 
 
 class FakeBackups:
-    """Fulfils `service.protocol.Backups`."""
+    """Implements `service.protocol.Backups`."""
 
     def __init__(self) -> None:
         self.opened = 0
@@ -635,7 +492,7 @@ class FakeBackups:
 
 
 class FakeKeyspaces:
-    """Fulfils `service.protocol.KeyspaceActions`; remembers what it was asked for in a FakeAdmin."""
+    """Implements `service.protocol.KeyspaceActions`; remembers what it was asked for in a FakeAdmin."""
 
     def __init__(self, admin: FakeAdmin) -> None:
         self._admin = admin
@@ -667,7 +524,7 @@ class FakeTenants:
 
 
 class FakeAdmin:
-    """Fulfils `service.protocol.Admin`; remembers what it was asked for."""
+    """Implements `service.protocol.Admin`; remembers what it was asked for."""
 
     def __init__(self) -> None:
         self.placement = FakePlacement(self)

@@ -12,7 +12,8 @@ from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, prefi
 from kvstore.base.errors import Invalid
 from kvstore.base.shards import Route
 from kvstore.operations import Found, Page, Scan
-from tests.api.fake_backend import STALE, DictShards, FakeRouter
+from kvstore.state.apply import STALE_ROUTE
+from tests.api.fake_backend import Shards
 
 KEYS = st.binary(min_size=1, max_size=3)
 CUTS = st.lists(st.binary(min_size=1, max_size=2), max_size=4, unique=True).map(sorted)
@@ -31,19 +32,19 @@ def test_a_prefix_is_the_range_to_its_end(prefix: bytes, key: bytes) -> None:
     assert key.startswith(prefix) == (prefix <= key and (not end or key < end))
 
 
-def pages(state: DictShards, span: Span, *, limit: int, reverse: bool, cuts: Sequence[Sequence[bytes]]) -> list[bytes]:
-    """All keys by pages; between the plan and the answer of each page the shards are cut anew."""
+def pages(state: Shards, span: Span, *, limit: int, reverse: bool, cuts: Sequence[Sequence[bytes]]) -> list[bytes]:
+    """All keys by pages; between the plan and the answer of each page the shards are cut again."""
     keys: list[bytes] = []
     rest: Span | None = span
     turn = 0
     while rest is not None and not rest.empty:
-        piece = piece_of(rest, routes_of(state), reverse=reverse)
+        piece = piece_of(rest, state.routes(), reverse=reverse)
         turn += 1
         assert turn < 500, "the pages do not come to an end"
         if turn % 2:
             state.cut(cuts[turn // 2 % len(cuts)])
         page = state.read(Scan(0, piece.span.start, piece.span.end, limit, 1 << 20, reverse))
-        if page is STALE or not piece.exact(piece_of(rest, routes_of(state), reverse=reverse)):
+        if page is STALE_ROUTE or not piece.exact(piece_of(rest, state.routes(), reverse=reverse)):
             continue
         assert isinstance(page, Page)
         keys += [item.key for item in page.items]
@@ -52,10 +53,6 @@ def pages(state: DictShards, span: Span, *, limit: int, reverse: bool, cuts: Seq
         rest = None if token is None else resume(span, token.encode(), reverse=reverse)
         assert rest == left
     return keys
-
-
-def routes_of(state: DictShards) -> list[Route]:
-    return [Route(2 + i, 1, start, end, state.version, 1, 1, None, None) for i, (start, end) in enumerate(state.bounds)]
 
 
 @settings(max_examples=300, deadline=None)
@@ -70,7 +67,7 @@ def routes_of(state: DictShards) -> list[Route]:
 def test_pages_cover_the_range_once_while_shards_split_and_merge(
     keys: set[bytes], start: bytes, end: bytes, limit: int, reverse: bool, cuts: list[list[bytes]]
 ) -> None:
-    state = FakeRouter().state
+    state = Shards()
     for key in keys:
         state.data[key] = Found(b"v", 1, 1, 1)
     expected = sorted(key for key in keys if start <= key and (not end or key < end))

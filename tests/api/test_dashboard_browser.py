@@ -77,7 +77,7 @@ class Site:
         return f"http://127.0.0.1:{self._port}"
 
     def put(self, key: bytes, value: bytes) -> None:
-        self.router.state._change(Put(0, key, value), self.router.state.revision + 1)
+        self.router.state.mutate(Put(0, key, value))
 
     async def start(self) -> None:
         metrics = Metrics(node="n1", process=False)

@@ -217,7 +217,7 @@ async def test_what_is_not_settled_here_goes_on(
 
 
 async def test_an_operation_that_is_refused_by_itself_is_a_problem(api: Served) -> None:
-    api.router.state.mutate = lambda operation, session: Failure(  # type: ignore[method-assign]
+    api.router.state.mutate = lambda *_: Failure(  # type: ignore[method-assign]
         int(Code.SESSION_EXPIRED), "too old"
     )
     async with line(api) as connection:

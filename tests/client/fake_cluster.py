@@ -1,7 +1,6 @@
 """A store in one process that speaks the stream and misbehaves on command.
 
-The state machine is a dictionary with the session table of the design: known answers first, then the window, then
-the range, then execution. All nodes see it at once: there is no replication here, only what a client can observe of it.
+Its shards run the real state machine. There is no replication: all nodes see the same state at once.
 
 Invariant: `Shard.log` has one row for each execution of a mutation; a mutation executed twice shows there.
 """
@@ -9,40 +8,34 @@ Invariant: `Shard.log` has one row for each execution of a mutation; a mutation 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
 
 import msgspec
 
 from kvstore.base.errors import CODES, Code, Invalid, KVError
-from kvstore.base.limits import SESSION_WINDOW_MS, STAMP_AHEAD_MS_MAX, Limits
+from kvstore.base.limits import Limits
 from kvstore.base.shards import Route
 from kvstore.operations import (
-    Batch,
-    BatchDone,
-    Cas,
-    Delete,
-    DeleteRange,
     Failure,
-    Found,
     Get,
-    Item,
-    Mismatch,
     Mutation,
-    Page,
-    Put,
-    RangeDeleted,
     ReadOperation,
     Result,
-    Scan,
+    Txn,
     decode_mutations,
     decode_reads,
     first_key,
 )
 from kvstore.operations.turns import TakeTurn
 from kvstore.replica.routes import routes_of_keys
+from kvstore.state.apply import STALE_ROUTE
+from kvstore.state.command import Write
+from kvstore.state.shard import ShardState
+from kvstore.storage.memory import MemoryStateStore
 from kvstore.wire.stream import (
     HANDED_BACK,
     LINEARIZABLE,
@@ -62,9 +55,9 @@ from kvstore.wire.stream import (
     Writes,
     Written,
 )
+from tests.state.memory_shard import MemoryShard, memory_store
 
-LOOK_SECONDS = 0.02  # between two looks for a change, for who waits
-STALE = Failure(Code.STALE_ROUTE, "moved")
+LOOK_SECONDS = 0.02  # how often a waiting GetRoutes checks for a change
 
 
 class Act(Enum):
@@ -107,136 +100,41 @@ Fault = Act | Refuse | FailEach | Delay
 Script = Callable[["Node", Mutate | Read], Fault | None]
 
 
-@dataclass
-class Shard:
-    id: int
-    start: bytes
-    end: bytes
-    version: int = 1
-    term: int = 1
-    leader: str | None = "n1"
-    revision: int = 0
-    floor: int = 0  # ms stamp
-    skew_ms: int = 0  # of this shard's clock
-    data: dict[bytes, Found] = field(default_factory=dict)
-    answers: dict[tuple[bytes, int], Result] = field(default_factory=dict)
-    log: list[tuple[bytes, int, Mutation]] = field(default_factory=list)  # (session, seq, operation)
-    low: dict[bytes, int] = field(default_factory=dict)  # by session
+class Shard(MemoryShard):
+    """Adds a leader, a clock and a record of what was executed."""
 
-    def covers(self, key: bytes) -> bool:
-        return self.start <= key and (not self.end or key < self.end)
+    def __init__(self, store: MemoryStateStore, state: ShardState) -> None:
+        super().__init__(store, state)
+        self.term = 1
+        self.leader: str | None = None
+        self.skew_ms = 0  # of the leader's clock; the shard's timestamp never decreases
+        self.log: list[tuple[bytes, int, Mutation]] = []  # (session, seq, operation)
+        self.results: dict[tuple[bytes, int], Result] = {}  # of the log's rows; unlike stored results, never dropped
 
-    def covers_range(self, start: bytes, end: bytes) -> bool:
-        return self.covers(start) and (not end or not self.end or end <= self.end)
-
-    def keys(self, start: bytes, end: bytes) -> list[bytes]:
-        end = end or self.end
-        return sorted(key for key in self.data if start <= key and (not end or key < end))
-
-    # -- mutations
     def mutate(self, frame: Mutate, operations: list[Mutation], stamp: int) -> list[Result]:
-        if frame.session:
-            self.low[frame.session] = max(self.low.get(frame.session, 0), frame.low)
-        return [self._mutate_one(frame, operation, stamp) for operation in operations]
+        write = Write(frame.version, frame.session, frame.low, frame.issued_at, frame.operations)
+        session = self.state.sessions.table.get(frame.session)
+        repeated = {one.seq for one in operations if session is not None and one.seq in session.answers}
+        results = self.apply(write, operations, stamp=stamp)
+        for position, (operation, result) in enumerate(zip(operations, results, strict=True)):
+            if result is STALE_ROUTE and isinstance(operation, Txn):
+                results[position] = self.coordinate(operation)
+            elif not isinstance(result, Failure) and operation.seq not in repeated:
+                self.executed(frame.session, operation, result)
+        return results
 
-    def _mutate_one(self, frame: Mutate, operation: Mutation, stamp: int) -> Result:
-        name = (frame.session, operation.seq)
-        if frame.session:
-            if name in self.answers:
-                return self.answers[name]
-            if frame.issued_at <= max(self.floor, stamp - SESSION_WINDOW_MS):
-                return Failure(Code.SESSION_EXPIRED, "too old")
-            if operation.seq < self.low[frame.session]:
-                return Failure(Code.SESSION_EXPIRED, "given up")
-            if frame.issued_at > stamp + STAMP_AHEAD_MS_MAX:
-                return Failure(Code.INVALID, "ahead")
-        if frame.version != self.version or not self._holds(operation):
-            return STALE
-        result = self._execute(operation)
-        self.log.append((frame.session, operation.seq, operation))
-        if frame.session:
-            self.answers[name] = result
-        return result
+    def executed(self, session: bytes, operation: Mutation, result: Result) -> None:
+        self.log.append((session, operation.seq, operation))
+        self.results[session, operation.seq] = result
 
-    def _holds(self, operation: Mutation) -> bool:
-        if isinstance(operation, Batch):
-            return all(self.covers(one.key) for one in operation.operations)
-        if isinstance(operation, DeleteRange):
-            return self.covers_range(operation.start, operation.end)
-        return self.covers(operation.key)
+    def coordinate(self, txn: Txn) -> Result:
+        """The result of a transaction that spans shards. There is no coordinator here, so tests replace this."""
+        return STALE_ROUTE
 
-    def _execute(self, operation: Mutation) -> Result:
-        if isinstance(operation, Batch):
-            return self._batch(operation)
-        if isinstance(operation, DeleteRange):
-            keys = self.keys(operation.start, operation.end)
-            doomed, rest = keys[: operation.limit], keys[operation.limit :]
-            for key in doomed:
-                del self.data[key]
-            self.revision += bool(doomed)
-            return RangeDeleted(len(doomed), self.revision if doomed else 0, rest[0] if rest else None)
-        current = self.data.get(operation.key)
-        if isinstance(operation, Cas) and not _condition(operation, current):
-            return Mismatch(0, current)
-        revision = self.revision + 1
-        if self._change(operation, revision):
-            self.revision = revision
-            return revision
-        return 0
-
-    def _batch(self, operation: Batch) -> Result:
-        for index, one in enumerate(operation.operations):
-            if isinstance(one, Cas) and not _condition(one, self.data.get(one.key)):
-                return Mismatch(index, self.data.get(one.key))
-        found = [self.data.get(one.key) if isinstance(one, Get) else None for one in operation.operations]
-        revision = self.revision + 1
-        results: list[int | Found | None] = []
-        changed = False
-        for one, before in zip(operation.operations, found, strict=True):
-            if isinstance(one, Get):
-                results.append(before)
-            else:
-                did = self._change(one, revision)
-                changed |= did
-                results.append(revision if did else 0)
-        self.revision += changed
-        return BatchDone(revision if changed else 0, results)
-
-    def _change(self, operation: Put | Delete | Cas, revision: int) -> bool:
-        old = self.data.get(operation.key)
-        value = None if isinstance(operation, Delete) else operation.value
-        if value is None:
-            return self.data.pop(operation.key, None) is not None
-        created = old.create_revision if old is not None else revision
-        self.data[operation.key] = Found(value, revision, created, old.version + 1 if old is not None else 1)
-        return True
-
-    # -- reads
     def read(self, operations: list[ReadOperation]) -> list[Result]:
-        if isinstance(operations[0], TakeTurn):
+        if isinstance(operations[0], TakeTurn):  # the service keeps these queues, not a shard
             return [0]  # the queue is full
-        return [self.data.get(one.key) if isinstance(one, Get) else self._scan(one) for one in operations]
-
-    def _scan(self, scan: Scan) -> Page:
-        keys = self.keys(scan.start, scan.end)
-        if scan.reverse:
-            keys.reverse()
-        items: list[Item] = []
-        size = 0
-        for key in keys:
-            if len(items) >= scan.limit or size >= scan.bytes_max:
-                cursor = items[-1].key if scan.reverse else key
-                return Page(items, cursor, self.revision)
-            found = self.data[key]
-            items.append(Item(key, found.value, found.mod_revision, found.create_revision, found.version))
-            size += len(key) + len(found.value)
-        return Page(items, None, self.revision)
-
-
-def _condition(operation: Cas, current: Found | None) -> bool:
-    if operation.revision is not None:
-        return operation.revision == (current.mod_revision if current is not None else 0)
-    return current is not None and current.value == operation.expected
+        return super().read(operations)
 
 
 class Node:
@@ -253,7 +151,7 @@ class Node:
         self.hint: Callable[[Route], Route] = lambda route: route  # what this node believes of a route
         self.lets_wait = True  # or answers requests that wait at once, as a node that stops
         self.asked: list[GetRoutes] = []
-        self._told: object = None  # what was shown at the last version
+        self._shown: object = None  # what was shown at the last version
         self._version = 1_000 * len(cluster.nodes_made)
         cluster.nodes_made.append(self)
         self.mute = False  # takes messages and never says anything, not even Pong: a paused process
@@ -264,10 +162,10 @@ class Node:
             peer.close()
 
     def routes_version(self) -> int:
-        """Another one with each change of what this node would tell."""
+        """Another one with each change of what this node would report."""
         shown = (self.cluster.routes(self), self.cluster.members())
-        if shown != self._told:
-            self._told = shown
+        if shown != self._shown:
+            self._shown = shown
             self._version += 1
         return self._version
 
@@ -283,7 +181,7 @@ class Node:
             definite = info.definite if fault.definite is None else fault.definite
             after = info.retry_after_ms if fault.retry_after_ms is None else fault.retry_after_ms
             stamp = self.cluster.stamp()
-            peer.push(Refused(frame.id, stamp, fault.code, "as told", definite, after, fault.routes))
+            peer.push(Refused(frame.id, stamp, fault.code, "injected", definite, after, fault.routes))
         elif isinstance(fault, FailEach):
             count = len(msgspec.msgpack.decode(frame.operations))
             peer.push(Results(frame.id, self.cluster.stamp(), [fault.failure] * count))
@@ -315,7 +213,7 @@ class Node:
             return self._refuse(frame, Code.NOT_LEADER, routes)
         if frame.version != shard.version:
             return self._refuse(frame, Code.STALE_ROUTE, self._routes_for(frame, shard))
-        stamp = self.cluster.stamp() + shard.skew_ms
+        stamp = max(self.cluster.stamp() + shard.skew_ms, shard.state.stamp)
         try:
             if isinstance(frame, Mutate):
                 operations = decode_mutations(frame.operations, self.cluster.limits)
@@ -324,7 +222,7 @@ class Node:
         except KVError as error:
             return self._refuse(frame, error.code, ())
         if stale_read:
-            return Results(frame.id, stamp, shard.read(reads), applied=shard.revision, age_ms=7)
+            return Results(frame.id, stamp, shard.read(reads), applied=shard.state.revision, age_ms=7)
         return Results(frame.id, stamp, shard.read(reads))
 
     def _routes_for(self, frame: Mutate | Read, shard: Shard | None) -> tuple[Route, ...]:
@@ -398,7 +296,7 @@ class Peer:
         elif isinstance(frame, GetRoutes):
             node.asked.append(frame)
             until = asyncio.get_running_loop().time() + frame.wait_ms / 1_000
-            self._tell_routes(frame, until if node.lets_wait else 0.0)
+            self._send_routes(frame, until if node.lets_wait else 0.0)
         elif isinstance(frame, Mutate | Read):
             node.on_frame(self, frame)
         elif isinstance(frame, Gets | Writes):
@@ -407,13 +305,13 @@ class Peer:
         else:
             cluster.on_watch(node, self, frame)
 
-    def _tell_routes(self, frame: GetRoutes, until: float) -> None:
+    def _send_routes(self, frame: GetRoutes, until: float) -> None:
         """Now, or when something has changed, or at that time."""
         loop = asyncio.get_running_loop()
         node, cluster = self._node, self._node.cluster
         version = node.routes_version()
         if version == frame.version and loop.time() < until and self in node.connections:
-            loop.call_later(LOOK_SECONDS, self._tell_routes, frame, until)
+            loop.call_later(LOOK_SECONDS, self._send_routes, frame, until)
             return
         if version == frame.version:
             self.push(Routes(frame.id, version, dict(cluster.keyspaces), [], whole=False))
@@ -484,11 +382,12 @@ class Cluster:
         self.bare: set[str] = set()  # nodes without replicas
         self.nodes_made: list[Node] = []
         self.nodes = {f"n{i}": Node(self, f"n{i}", f"10.0.0.{i}:7001") for i in range(1, nodes + 1)}
-        bounds = (b"", *splits, b"")
         names = list(self.nodes)
-        self.shards = {
-            2 + i: Shard(2 + i, bounds[i], bounds[i + 1], leader=names[i % nodes]) for i in range(len(bounds) - 1)
-        }
+        store = memory_store()
+        self.shards: dict[int, Shard] = {}
+        for i, (start, end) in enumerate(itertools.pairwise((b"", *splits, b""))):
+            self.shards[2 + i] = Shard.create(store, 2 + i, start, end)
+            self.shards[2 + i].leader = names[i % nodes]
         self.on_watch: Callable[..., None] | None = None  # handles watch frames; see fake_watches.py
         self.script: Script | None = None
         self._faults: deque[Fault | None] = deque()
@@ -509,25 +408,14 @@ class Cluster:
         self.shards[shard].term += 1
 
     def split(self, shard: int, at: bytes, *, child: int, leader: str) -> None:
-        """The child takes the upper half, with a copy of the session table."""
-        left = self.shards[shard]
-        right = Shard(child, at, left.end, version=left.version + 1, leader=leader, revision=left.revision)
-        right.answers, right.low, right.floor = dict(left.answers), dict(left.low), left.floor
-        right.data = {key: found for key, found in left.data.items() if key >= at}
-        left.data = {key: found for key, found in left.data.items() if key < at}
-        left.end, left.version = at, left.version + 1
-        self.shards[child] = right
+        self.shards[child] = self.shards[shard].split(at, child)
+        self.shards[child].leader = leader
 
     def merge(self, shard: int, other: int) -> None:
         left, right = self.shards[shard], self.shards.pop(other)
-        assert left.end == right.start
-        left.end, left.version = right.end, max(left.version, right.version) + 1
-        left.data |= right.data
-        left.answers |= right.answers
+        left.merge(right)
         left.log += right.log
-        for session, low in right.low.items():
-            left.low[session] = max(low, left.low.get(session, 0))
-        left.revision = max(left.revision, right.revision)
+        left.results |= right.results
 
     def add_node(self, name: str, address: str, *, bare: bool = False) -> None:
         """It gets a replica of every shard, or none."""

@@ -165,7 +165,7 @@ async def test_stale_reads_that_take_several_frames_are_all_answered() -> None:
 async def test_a_stale_read_that_a_follower_refuses_goes_to_the_leader() -> None:
     cluster = Cluster()
     async with client_of(cluster, endpoints=("n2",)) as kv:
-        cluster.shards[2].version = 2
+        cluster.shards[2].raise_version()
         cluster.nodes["n2"].hint = lambda route: Cluster(1).route(Cluster(1).shards[2])  # an old picture
         assert await kv.get("a", max_staleness=1) is None
         assert cluster.nodes["n1"].frames or cluster.nodes["n3"].frames

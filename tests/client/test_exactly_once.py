@@ -17,6 +17,7 @@ import pytest
 
 from jepsen.sim.loop import simulate
 from kvstore.base.errors import Code
+from kvstore.base.key_groups import is_legal_cut
 from kvstore.client import Client, Conflict, KVError, dispatcher
 from kvstore.client.dispatcher import Dispatcher
 from kvstore.client.link import Flight
@@ -92,7 +93,7 @@ async def disturb(cluster: Cluster, rng: random.Random) -> None:
                     peer.close()
             case 4 if len(cluster.shards) < 6:
                 cut = bytes((rng.randrange(ord("a"), ord("z")), rng.randrange(256)))
-                if shard.start < cut and (not shard.end or cut < shard.end):
+                if shard.start < cut and shard.covers(cut) and is_legal_cut(cut):
                     cluster.split(shard.id, cut, child=max(cluster.shards) + 10, leader=node.name)
             case 5:
                 right = next((one for one in cluster.shards.values() if one.start and one.start == shard.end), None)
@@ -194,7 +195,7 @@ def check(cluster: Cluster, book: Book, final: dict[str, int]) -> None:
 
 def cluster_did(cluster: Cluster, session: bytes, seq: int) -> bool:
     """Whether that compare-and-set changed anything."""
-    return any(isinstance(shard.answers.get((session, seq)), int) for shard in cluster.shards.values())
+    return any(isinstance(shard.results.get((session, seq)), int) for shard in cluster.shards.values())
 
 
 @pytest.mark.parametrize("first", range(0, 50, 10))

@@ -8,6 +8,7 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
+from kvstore.base.limits import SESSION_WINDOW_MS
 from kvstore.client import (
     Conflict,
     DiskFull,
@@ -24,6 +25,7 @@ from kvstore.operations import Failure
 from kvstore.wire.stream import Mutate
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, FailEach, Fault, Refuse
+from tests.state.machine import write
 
 
 def now() -> float:
@@ -247,12 +249,11 @@ async def test_the_servers_pause_is_kept_and_an_impossible_one_is_told_at_once()
 
 @simulated
 async def test_a_first_attempt_that_is_too_old_is_stamped_anew() -> None:
-    """The store's floor has passed what the client thinks the time is (its process was suspended)."""
+    """The client's clock is more than the session window behind, because its process was suspended."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
         cluster.skew_ms = 3_600_000
-        cluster.shards[2].floor = cluster.stamp() - 1_000
         assert await kv.put("a", "2") == 2
         assert await kv.put("a", "3") == 3
     assert [seq for _, seq, _ in cluster.log()] == [1, 2, 3]
@@ -270,8 +271,8 @@ async def test_a_retry_that_is_too_old_is_unknown() -> None:
         call = asyncio.ensure_future(kv.put("a", "2"))
         await asyncio.sleep(0.1)
         shard = cluster.shards[2]
-        shard.answers.clear()
-        shard.floor = cluster.stamp()
+        shard.apply(write(session=b""), [], stamp=cluster.stamp() + 2 * SESSION_WINDOW_MS)
+        assert shard.state.answer_count == 0
         for peer in list(cluster.nodes["n1"].connections):
             peer.close()
         with pytest.raises(Timeout, match="unknown"):
@@ -339,12 +340,18 @@ async def test_a_stamp_ahead_of_the_shard_is_corrected_before_the_caller_hears_o
     cluster = Cluster(1)
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
+        await asyncio.sleep(60)  # the shard's timestamp cannot go back, but it can stand still
         cluster.shards[2].skew_ms = -60_000
         assert await kv.put("a", "2") == 2
+        _, refused, corrected = mutations(cluster)
+        assert corrected.issued_at < refused.issued_at - 50_000
         # A retry must keep its stamp; the shard's clock catches up with it.
+        await asyncio.sleep(6)
         cluster.shards[2].skew_ms = -60_000 - 6_000
         cluster.then(Act.DROP_BEFORE)
         assert await kv.put("a", "3") == 3
+        assert len(mutations(cluster)) > 5
+        assert len({frame.issued_at for frame in mutations(cluster)[3:]}) == 1
     assert len(cluster.log()) == 3
 
 

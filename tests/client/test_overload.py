@@ -12,7 +12,6 @@ from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_COST_MAX, KIB, MIB, 
 from kvstore.client import BatchDone, Overloaded, Put
 from kvstore.client.link import FLIGHT_BYTES_MAX
 from kvstore.operations import TxnDone, array_length, decode_mutations, decode_reads
-from kvstore.operations.leases import LeaseRevoked, RevokeLease
 from kvstore.operations.traits import cost
 from kvstore.wire.stream import Mutate
 from tests.client.fake_client import client_of
@@ -54,16 +53,6 @@ class Queue:
             return Refuse(Code.OVERLOADED)
         self.busy_until = max(self.busy_until, now()) + count / self.rate
         return Delay(self.busy_until - now())
-
-
-@pytest.fixture
-def leases(monkeypatch):
-    def execute(shard, operation, execute=Shard._execute):
-        if "Lease" not in type(operation).__name__:
-            return execute(shard, operation)
-        return LeaseRevoked(True, True, 0) if isinstance(operation, RevokeLease) else 3_000
-
-    monkeypatch.setattr(Shard, "_execute", execute)
 
 
 @pytest.mark.parametrize(("keys", "size", "frames"), [(1_000, 1, 20), (100, 1, 2), (2, 1, 1), (2, 512 * KIB, 7)])
@@ -146,7 +135,7 @@ async def test_waiting_batches_survive_a_lost_connection_and_end_when_the_client
 
 @pytest.mark.parametrize("waiting_max", [100, 1_000])
 @simulated
-async def test_renewals_pass_the_limits_on_pending_calls_and_frames_in_flight(leases, waiting_max):
+async def test_renewals_pass_the_limits_on_pending_calls_and_frames_in_flight(waiting_max):
     cluster = Cluster()
     async with client_of(cluster, waiting_max=waiting_max, timeout=10) as kv, kv.lease(3) as lease:
         cluster.script = lambda node, frame: None if isinstance(frame, Mutate) else Delay(9)
@@ -159,7 +148,7 @@ async def test_renewals_pass_the_limits_on_pending_calls_and_frames_in_flight(le
 
 
 @simulated
-async def test_renewals_overtake_frames_that_wait_for_the_socket(leases, monkeypatch):
+async def test_renewals_overtake_frames_that_wait_for_the_socket(monkeypatch):
     async def send(connection, message, send_at_once=MemoryConnection.send_at_once):
         await asyncio.sleep(len(message) / (2 * MIB))
         send_at_once(connection, message)
@@ -175,7 +164,7 @@ async def test_renewals_overtake_frames_that_wait_for_the_socket(leases, monkeyp
 
 @simulated
 async def test_many_transact_callers_keep_the_commit_rate_with_definite_outcomes_and_few_wasted_reads(monkeypatch):
-    monkeypatch.setattr(Shard, "_mutate_one", lambda shard, frame, txn, stamp: TxnDone(None, []))
+    monkeypatch.setattr(Shard, "coordinate", lambda shard, txn: TxnDone(None, []))
     cluster, seen = two_shards(), Counter()
     cluster.script = queue = Queue(rate=100, seconds_max=0.5)
 

@@ -274,7 +274,7 @@ async def test_a_client_from_the_document_alone() -> None:
         inner = [[PUT, 0, b"c", b"4"], [GET, 0, b"a"], [DELETE, 0, b"zz"]]
         assert await kv.mutate([BATCH, inner]) == [4, 4, [4, [1, b"2", 2, 1, 2], 0]]
         page = await kv.read([SCAN, b"", b"", 2])
-        assert page == [2, [[b"a", b"2", 2, 1, 2], [b"b", b"3", 3, 3, 1]], b"c", 4]
+        assert page == [2, [[b"a", b"2", 2, 1, 2], [b"b", b"3", 3, 3, 1]], b"b\x00", 4]
         page = await kv.read([SCAN, b"", b"c", 9, 1_000, True])
         assert [item[0] for item in page[1]] == [b"b", b"a"]
         assert page[2] is None

@@ -57,7 +57,7 @@ async def test_a_scan_by_prefix_and_a_page() -> None:
         assert [item.key for item in page.items] == [b"c0"]
         assert page.cursor == b"c1"
         page = await kv.scan_page(start=page.cursor, end="d", limit=2)
-        assert (len(page.items), page.cursor) == (2, b"c3")
+        assert (len(page.items), page.cursor) == (2, b"c2\x00")
         page = await kv.scan_page(prefix="c", reverse=True)
         assert [item.key for item in page.items] == [b"c3", b"c2", b"c1"]
         assert page.cursor == b"c1"

@@ -8,7 +8,7 @@ from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
 from kvstore.client import Unavailable
 from kvstore.client.runtime import Runtime
-from kvstore.operations.leases import LeaseRevoked, RenewLease, RevokeLease
+from kvstore.operations.leases import RenewLease, RevokeLease
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Refuse, Shard
 
@@ -22,11 +22,9 @@ def applied(monkeypatch):
     """(time, type) of each operation that took effect."""
     log = []
 
-    def execute(shard, operation):
-        log.append((now(), type(operation)))
-        return LeaseRevoked(True, True, 0) if isinstance(operation, RevokeLease) else 10_000
-
-    monkeypatch.setattr(Shard, "_execute", execute)
+    monkeypatch.setattr(
+        Shard, "executed", lambda shard, session, operation, result: log.append((now(), type(operation)))
+    )
     return log
 
 

@@ -32,7 +32,7 @@ def two_shards(commits=None):
 @simulated
 async def test_retries_keep_their_age_and_end_with_a_definite_error(monkeypatch):
     ages = []
-    monkeypatch.setattr(Shard, "_mutate_one", lambda shard, frame, txn, stamp: ages.append(txn.age) or TxnDone(1, []))
+    monkeypatch.setattr(Shard, "coordinate", lambda shard, txn: ages.append(txn.age) or TxnDone(1, []))
     cluster = two_shards()
     async with client_of(cluster, read_mode="stale") as kv:
         began = cluster.stamp()
@@ -84,7 +84,7 @@ async def test_a_lock_reruns_the_function_unless_an_attempt_was_lost(first, kind
 
 @simulated
 async def test_updates_take_turns_and_outlast_stuck_or_cancelled_ones(monkeypatch):
-    monkeypatch.setattr(Shard, "_mutate_one", lambda *_: TxnDone(None, []))
+    monkeypatch.setattr(Shard, "coordinate", lambda *_: TxnDone(None, []))
     runs = []
 
     async def update(number, txn):
