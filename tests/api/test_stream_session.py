@@ -47,7 +47,7 @@ T = TypeVar("T", bound=Reply)
 
 
 def put(frame: int, key: bytes = b"k", value: bytes = b"v", *, seq: int = 0, session: bytes = b"") -> Mutate:
-    return Mutate(frame, 2, 1, 1_000, session, 0, 0, msgspec.Raw(ops.encode([ops.Put(seq, key, value)])))
+    return Mutate(frame, 2, 1, 1_000, session, 0, STAMP_MS, msgspec.Raw(ops.encode([ops.Put(seq, key, value)])))
 
 
 def get(frame: int, *keys: bytes) -> Read:
