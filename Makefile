@@ -10,8 +10,8 @@
 ## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
-## make bench         many shards and clients; then etcd, ZooKeeper and Redis (35 minutes; 5 with BENCH_ARGS=--quick)
-## make scale         measure scaling by keys, shards, nodes and value size (4 minutes with SCALE_ARGS=--quick)
+## make bench         all benchmarks (16 minutes); BENCH_ARGS takes subjects, --quick or --publish
+## make scale         measure more shards, nodes and clients (2 minutes)
 ## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench
 ## make docs          build the manual into site/
 ## make secret        create the cluster secret; run it once before docker compose up
@@ -91,11 +91,10 @@ docs: $(VENV)/installed-docs
 	@$(BIN)/python -m docs.manual && echo "to read it: python3 -m http.server --directory site 8000"
 
 bench: $(VENV)/installed-bench
-	$(BIN)/python -m benchmarks.deployments $(filter --quick --smoke --folder=%,$(subst --folder ,--folder=,$(BENCH_ARGS)))
-	$(BIN)/python -m benchmarks.compare $(BENCH_ARGS)
+	$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
 scale: $(VENV)/installed-bench
-	$(BIN)/python -m benchmarks.scale $(SCALE_ARGS)
+	$(BIN)/python -m benchmarks scale $(SCALE_ARGS)
 
 load: $(VENV)/installed
 	$(BIN)/kvctl bench $(LOAD_ARGS)
