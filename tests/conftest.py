@@ -31,6 +31,7 @@ SLOW_FILES = {
     "client/test_single_address.py",
     "crash/test_rotten_parts.py",
     "crash/test_snapshots.py",
+    "gossip/test_convergence.py",
     "host/test_hibernation_chaos.py",
     "jepsen/test_against_brute_force.py",
     "jepsen/test_run_report.py",
