@@ -120,4 +120,4 @@ async def _scans(endpoints: list[str], seconds: float) -> float:
 async def _batches(endpoints: list[str], seconds: float) -> float:
     puts = [Put(0, b"batch/%06d" % number, VALUE) for number in range(BATCH_PUTS)]
     async with Client(endpoints, timeout=clusters.TIMEOUT_SECONDS) as kv:
-        return (await closed_loop([partial(kv.batch, puts)] * BATCHES, seconds)).rate * BATCH_PUTS
+        return (await closed_loop([lambda: kv.batch(puts)] * BATCHES, seconds)).rate * BATCH_PUTS

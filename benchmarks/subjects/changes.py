@@ -142,7 +142,7 @@ async def _membership(run: Run) -> Table:
         balanced, drain = partial(clusters.balanced, cluster), "/v1/members/n2/drain"
         await row("A fourth node joins", change(cluster.joining("n4").start, balanced))
         await row("A node is drained", change(partial(cluster.ask, "n1", "POST", drain), partial(without, "n2")))
-        await change(partial(cluster.ask, "n1", "DELETE", drain), partial(clusters.shards, cluster))
+        await change(partial(cluster.ask, "n1", "DELETE", drain), balanced)
         await row("A node is lost", change(partial(cluster.kill, "n3"), partial(without, "n3")))
     return table
 

@@ -56,8 +56,11 @@ async def etcd_api(run: Run) -> list[Table]:
         times = await run.alternate({name: partial(_list, store[0], run.keys) for name, store in stores.items()})
         lists.add_beside_etcd(f"List {run.keys:,} keys in pages of {PAGE_KEYS}, s", times)
         for workload, callers in [*LOADS, ("txn", 64)]:
-            shape = workload, callers, run.keys, run.seconds(writes=workload != "get")
-            sides = {name: partial(etcd.sample, *store, *shape) for name, store in stores.items()}
+            seconds = run.seconds(writes=workload != "get")
+            sides = {
+                name: partial(etcd.sample, addresses, pids, workload, callers, run.keys, seconds)
+                for name, (addresses, pids) in stores.items()
+            }
             table.add_load(_label(workload, callers), *(await run.alternate(sides)).values())
     return [table, lists]
 
