@@ -153,7 +153,7 @@ class _Served:
         while self._arrived and not session.paused and session.closing is None and not self._over:
             session.receive(self._arrived.popleft())
             while session.has_more:
-                session.go_on()
+                session.process_backlog()
         while not self._over and (message := session.take()) is not None:
             self._stream.send_down(message)
         if session.closing is not None and not self._over:

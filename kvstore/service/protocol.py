@@ -160,7 +160,7 @@ class DataService(Protocol):
     def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
         """The key's shard if this node leads it. Valid until the caller's next await."""
 
-    async def go_on(
+    async def retry_routed(
         self,
         keyspace: str,
         operation: Put | Delete | Get,

@@ -326,7 +326,7 @@ class Service:
         found = self._router.local_leader(keyspace, key)
         return None if found is None else LocalLeader(self, *found)
 
-    async def go_on(
+    async def retry_routed(
         self,
         keyspace: str,
         operation: Put | Delete | Get,

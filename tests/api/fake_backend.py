@@ -140,7 +140,7 @@ class FakeRouter:
         self.refuse: Callable[[Mutate | Read], Refused | None] = lambda frame: None
         self.fail: BaseException | None = None  # raised by execute and query
         self.leads = True  # `leader_here` finds one
-        self.went_on: list[Results | Refused] = []  # answers after which `go_on` was asked
+        self.retried_routed: list[Results | Refused] = []  # answers after which `retry_routed` was asked
         self.hold = False  # stream requests wait for `release`
         self.held: list[Callable[[], None]] = []
         self.frames: list[Mutate | Read] = []
@@ -264,7 +264,7 @@ class FakeRouter:
     def leader_here(self, keyspace: str, key: bytes) -> FakeLeader | None:
         return FakeLeader(self) if self.leads and self.fail is None and keyspace == "default" else None
 
-    async def go_on(
+    async def retry_routed(
         self,
         keyspace: str,
         operation: Put | Delete | Get,
@@ -275,7 +275,7 @@ class FakeRouter:
         low: int = 0,
         issued_at: int = 0,
     ) -> Results:
-        self.went_on.append(answer)
+        self.retried_routed.append(answer)
         if isinstance(operation, Get):
             results, _, _ = await self.query(keyspace, [operation], timeout_ms=timeout_ms)
         else:

@@ -37,7 +37,7 @@ def test_only_frames_made_of_renewals_go_first():
     wire.send(many(5))
     wire.send(put(6), renewals(7))
     assert order == [1, 3, 7]
-    wire.session.go_on()
+    wire.session.process_backlog()
     assert order == [1, 3, 7, 2, 4, 5, 6]
 
 
@@ -107,14 +107,14 @@ def test_frames_that_wait_too_long_are_refused_without_effect_but_renewals_never
 
     wire.session.receive(encode([bulk(1, 1_000), bulk(2, 5_000), bulk(3, 1_000, 999)]), busy=True)
     now[0] = 0.5
-    wire.session.go_on(overdue=True)
+    wire.session.process_backlog(overdue=True)
     assert not wire.replies()
-    wire.session.go_on()
+    wire.session.process_backlog()
     assert dispatched == [(2, 4_500)]
     late = [bulk(4, 60_000), Gets(5, keyspace, [b"k"]), *[renewals(6)] * (backlog.RENEWAL_FRAMES_MAX + 1)]
     wire.session.receive(encode(late), busy=True)
     now[0] = 2.0
-    wire.session.go_on(overdue=True)
+    wire.session.process_backlog(overdue=True)
     assert [(one.id, one.code, one.definite) for one in wire.replies()] == [
         (number, Code.OVERLOADED, True) for number in (1, 3, 4, 5)
     ]

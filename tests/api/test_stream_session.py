@@ -187,7 +187,7 @@ def test_reading_stops_at_the_limit_of_requests_and_goes_on_after_answers() -> N
     wire.router.hold = True
     wire.send(*[put(i) for i in range(CLIENT_FRAMES_MAX - 1)])
     while wire.session.has_more:
-        wire.session.go_on()
+        wire.session.process_backlog()
     assert not wire.session.paused
     wire.send(put(CLIENT_FRAMES_MAX))
     assert wire.session.paused
@@ -445,7 +445,7 @@ async def test_frames_that_exceed_their_slice_continue_in_order() -> None:
     wire.send(Ping(5))
     seen = [wire.session.unanswered]
     while wire.session.has_more:
-        wire.session.go_on(always)
+        wire.session.process_backlog(always)
         seen.append(wire.session.unanswered)
     assert seen == [1, 2, 3, 4, 4]
     assert [frame.id for frame in wire.router.frames] == [1, 2, 3, 4]
@@ -461,7 +461,7 @@ async def test_what_was_not_handed_on_ends_with_the_stream(end: str) -> None:
     await turn()
     assert wire.session.closing is None, "not while something of it is left"
     while wire.session.has_more:
-        wire.session.go_on()
+        wire.session.process_backlog()
     replies = wire.replies()
     if end == "lost":
         assert not replies

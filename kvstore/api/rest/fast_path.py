@@ -209,7 +209,7 @@ class DataPath:
         left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
         session = request.session
         try:
-            last = await request.service.go_on(
+            last = await request.service.retry_routed(
                 request.keyspace,
                 request.operation,
                 answer,

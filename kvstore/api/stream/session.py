@@ -1,9 +1,9 @@
 """The client stream protocol, without I/O (docs/protocol.md).
 
-A driver (stream/socket or a simulated network) passes messages to `receive` while it `has_room`, calls `go_on` while
-it `has_more` and is not `paused`, and sends what `take` returns. The session calls `wake` when it has output, sets
-`closing` or is no longer paused. Replies accumulate between calls to `take`, so one loop iteration produces one
-message. The hot path creates no task, future or closure per frame.
+A driver (stream/socket or a simulated network) passes messages to `receive` while it `has_room`, calls
+`process_backlog` while it `has_more` and is not `paused`, and sends what `take` returns. The session calls `wake` when
+it has output, sets `closing` or is no longer paused. Replies accumulate between calls to `take`, so one loop iteration
+produces one message. The hot path creates no task, future or closure per frame.
 
 Invariant: each request, apart from watch frames, gets exactly one final reply unless the connection ends first.
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
@@ -157,7 +157,7 @@ class StreamSession:
 
     @property
     def paused(self) -> bool:
-        """Whether the driver must call neither `receive` nor `go_on` now."""
+        """Whether the driver must call neither `receive` nor `process_backlog` now."""
         return self.throttled or self._unanswered >= CLIENT_FRAMES_MAX or self._out_bytes >= CLIENT_OUT_BYTES_MAX
 
     @property
@@ -198,10 +198,10 @@ class StreamSession:
 
     @property
     def has_more(self) -> bool:
-        """Whether the driver must call `go_on`, in a later iteration."""
+        """Whether the driver must call `process_backlog`, in a later iteration."""
         return bool(self._backlog)
 
-    def go_on(self, used_up: Callable[[], bool] = _never, *, overdue: bool = False) -> None:
+    def process_backlog(self, used_up: Callable[[], bool] = _never, *, overdue: bool = False) -> None:
         """Dispatch or refuse the backlog until the time is `used_up`; with `overdue`, only what has waited too long."""
         backlog, now = self._backlog, self._now()
         while backlog and self.closing is None:

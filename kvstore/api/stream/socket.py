@@ -227,7 +227,7 @@ class _Connection:
             return
         try:
             if not self.session.paused:
-                self.session.go_on(self._pace.used_up, overdue=overdue)
+                self.session.process_backlog(self._pace.used_up, overdue=overdue)
         except Exception as error:
             self._step_error = error
             self.session.lost()

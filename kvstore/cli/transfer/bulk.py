@@ -254,8 +254,8 @@ class Import:
         standing = f"imported {counted(self.keys, 'key')} and stopped at line {self.next_line}"
         failed.message = f"{failed.message.rstrip('.')}; {standing}"
         if self.next_line > 1:
-            go_on = f"resume with --from-line {self.next_line}"
-            failed.hint = f"{failed.hint.rstrip('.')}; {go_on}" if failed.hint else go_on
+            advice = f"resume with --from-line {self.next_line}"
+            failed.hint = f"{failed.hint.rstrip('.')}; {advice}" if failed.hint else advice
         failed.fields |= {"imported": self.keys, "next_line": self.next_line}
         return failed
 
