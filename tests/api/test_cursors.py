@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, prefix_end, rest_of, resume
+from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, rest_of, resume
 from kvstore.base.errors import Invalid
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.shards import Route
 from kvstore.operations import Found, Page, Scan
 from kvstore.state.apply import STALE_ROUTE

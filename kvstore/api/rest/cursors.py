@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
 
@@ -48,14 +49,6 @@ class Piece:
         versions only increase, so an unchanged version rules that out.
         """
         return bool(self.span.end) or (self.shard, self.version) == (now.shard, now.version)
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """The smallest key after all keys with the prefix; b"" when there is none (empty or all 0xff)."""
-    stripped = prefix.rstrip(b"\xff")
-    if not stripped:
-        return b""
-    return stripped[:-1] + bytes((stripped[-1] + 1,))
 
 
 def piece_of(span: Span, routes: Sequence[Route], *, reverse: bool) -> Piece:

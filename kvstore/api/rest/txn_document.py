@@ -19,8 +19,8 @@ from kvstore.api.http.body import CountedObject
 from kvstore.api.http.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.api.rest.arguments import INT64_MAX, ttl_ms_of
 from kvstore.api.rest.conditions import with_ttl
-from kvstore.api.rest.cursors import prefix_end
 from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
 from kvstore.base.long_work import Steps
 
