@@ -12,6 +12,7 @@ import re
 import threading
 from collections.abc import Iterator
 from typing import Any
+from urllib.request import Request, urlopen
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, settings
 from schemathesis import Case, SerializationContext
 from schemathesis.config import SchemathesisConfig
+from schemathesis.specs.openapi.checks import response_schema_conformance, status_code_conformance
 
 from kvstore.api.app import build_app
 from kvstore.api.openapi import openapi_document
@@ -167,6 +169,26 @@ def answers_are_as_described(case: Case[Any], url: str) -> None:
         return  # has no body to look at; JSON Schema knows no binary strings, so the document says nothing of them
     if response.status_code == 400 and case.meta.generation.mode.is_positive:
         assert CROSS_RULES.match(response.json()["detail"]), response.json()["detail"]
+
+
+def test_responses_about_a_live_lease_are_as_described(url: str) -> None:
+    """Generated lease ids name no lease, so the generated cases see only errors."""
+
+    def call(method, path, query=None, **parameters):
+        case = schema[path][method].Case(path_parameters={"keyspace": "default", **parameters}, query=query or {})
+        response = case.call(base_url=url)
+        case.validate_response(response, checks=[status_code_conformance, response_schema_conformance])
+        assert response.status_code < 300, response.text
+        return response.json()
+
+    lease = call("POST", "/v1/leases/{keyspace}", {"ttl": 60})["id"]
+    for key in ("text", "%FF"):
+        with urlopen(Request(f"{url}/v1/kv/default/{key}?lease={lease}", b"v", method="PUT")):
+            pass
+    assert len(call("GET", "/v1/leases/{keyspace}/{id}", {"keys": "true"}, id=lease)["keys"]) == 2
+    assert call("GET", "/v1/leases/{keyspace}")["leases"]
+    call("POST", "/v1/leases/{keyspace}/{id}/renew", id=lease)
+    call("DELETE", "/v1/leases/{keyspace}/{id}", id=lease)
 
 
 # One function an operation: as parameters of one test they would have one id, and be one test to several processes.

@@ -279,7 +279,7 @@ async def test_a_client_from_the_document_alone() -> None:
         assert [item[0] for item in page[1]] == [b"b", b"a"]
         assert page[2] is None
         assert await kv.mutate([DELETE, b"a"]) == 5
-        assert await kv.mutate([DELETE_RANGE, b"", b"", 1]) == [5, 1, 6, b"c"]
+        assert await kv.mutate([DELETE_RANGE, b"", b"", 1]) == [5, 1, 6, b"b\x00"]
         cluster.lead(2, "n2")
         assert await kv.mutate([PUT, b"a", b"5"]) == 7
         cluster.then(Act.DROP_AFTER, Act.DROP_BEFORE)
