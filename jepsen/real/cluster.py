@@ -10,7 +10,6 @@ import asyncio
 import random
 import re
 import signal
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,6 +22,8 @@ from jepsen.real.links import ETCD_PORT, Network
 from jepsen.workloads.base import EtcdAccess
 from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
+from kvstore.testing import polling
+from kvstore.testing.process_cluster import bootstrap_flags, leader_among
 from kvstore.testing.secure import secure_flags
 from kvstore.testing.serve_process import ServeProcess
 
@@ -81,16 +82,11 @@ class NodeProcess(ServeProcess):
             raise ClusterError(f"{self.name} did not exit") from None
 
     def last_words(self, lines: int = 5) -> str:
-        if not self.log.exists():
-            return ""
-        return "\n".join(self.log.read_text("utf-8", "replace").splitlines()[-lines:])
+        return "\n".join(self.output()[-lines:])
 
     def errors(self) -> list[str]:
         """Return the error lines of the node's log."""
-        if not self.log.exists():
-            return []
-        with self.log.open(encoding="utf-8", errors="replace") as lines:
-            return [line.rstrip() for line in lines if ERROR.search(line)]
+        return [line.rstrip() for line in self.output() if ERROR.search(line)]
 
 
 class Cluster:
@@ -125,11 +121,9 @@ class Cluster:
         self._number = 0  # of the node that was added last
         self.split_keys: list[str] = []  # of the workloads that span shards
         self._crashed: list[str] = []  # nodes that had already exited when they were killed or stopped
-        names = [f"n{number}" for number in range(1, nodes + 1)]
-        known_as = [self.network.addresses(number)[1] for number in range(1, nodes + 1)]
-        founders = ",".join(f"{name}={address}" for name, address in zip(names, known_as, strict=True))
-        for name in names:
-            self._add(name, ["--initial-cluster", founders] if nodes > 1 else [])
+        known_as = {f"n{number}": self.network.addresses(number)[1] for number in range(1, nodes + 1)}
+        for name in known_as:
+            self._add(name, bootstrap_flags(known_as))
         self._http: aiohttp.ClientSession | None = None
 
     def _add(self, name: str, flags: Sequence[str]) -> NodeProcess:
@@ -365,24 +359,18 @@ class Cluster:
 
     async def leader(self, shard: int) -> str | None:
         """Return the node that claims to lead the shard in the highest term."""
-        best, found = 0, None
-        for name in self.running:
-            if self.nodes[name].paused:
-                continue
-            status, answer = await self.ask(name, "/v1/status")
-            for row in answer["shards"] if status == 200 else ():
-                if row["id"] == shard and row["role"] == "leader" and row["term"] > best:
-                    best, found = row["term"], name
-        return found
+        return leader_among(await self._ask_all("/v1/status"), shard)
+
+    async def _ask_all(self, path: str) -> dict[str, Any]:
+        """The successful responses of the nodes that are running and not paused."""
+        responses = {name: await self.ask(name, path) for name in self.running if not self.nodes[name].paused}
+        return {name: answer for name, (status, answer) in responses.items() if status == 200}
 
     async def shards(self) -> list[dict[str, Any]]:
         """Every shard as its leader describes it, by id."""
         newest: dict[int, dict[str, Any]] = {}
-        for name in self.running:
-            if self.nodes[name].paused:
-                continue
-            status, answer = await self.ask(name, "/v1/shards")
-            for row in answer if status == 200 and isinstance(answer, list) else ():
+        for name, answer in (await self._ask_all("/v1/shards")).items():
+            for row in answer if isinstance(answer, list) else ():
                 known = newest.get(row["id"])
                 if known is None or _age(row, name) > _age(known, known["told_by"]):
                     newest[row["id"]] = row | {"told_by": name}
@@ -417,14 +405,10 @@ class Cluster:
 
 async def until(true: Callable[[], Awaitable[bool]], *, seconds: float, what: str) -> float:
     """Poll until the condition holds and return the elapsed seconds. Raises ClusterError on timeout."""
-    began = time.monotonic()
     try:
-        async with asyncio.timeout(seconds):
-            while not await true():  # noqa: ASYNC110 (it happens in other processes)
-                await asyncio.sleep(POLL_SECONDS)
+        return await polling.until(true, seconds=seconds, interval=POLL_SECONDS)
     except TimeoutError:
         raise ClusterError(f"timed out after {seconds:.0f} s waiting until {what}") from None
-    return time.monotonic() - began
 
 
 def _last_words(node: NodeProcess) -> str:

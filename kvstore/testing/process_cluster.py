@@ -58,14 +58,6 @@ class NodeProcess(ServeProcess):
         self.send(signal.SIGTERM)
         return await self.ended()
 
-    def output(self, since: int = 0) -> list[str]:
-        """The lines of its log from byte `since` on."""
-        return self.log.read_bytes()[since:].decode("utf-8", "replace").splitlines() if self.log.exists() else []
-
-    @property
-    def output_bytes(self) -> int:
-        return self.log.stat().st_size if self.log.exists() else 0
-
 
 class ProcessCluster:
     """Nodes n1, n2, ... in separate processes: `async with ProcessCluster(tmp_path) as cluster`."""
@@ -90,8 +82,7 @@ class ProcessCluster:
         while len(set(ports)) < nodes:
             ports = [free_port() for _ in range(nodes)]
         names = [f"n{number}" for number in range(1, nodes + 1)]
-        founders = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip(names, ports, strict=True))
-        founding = ["--initial-cluster", founders] if nodes > 1 else []
+        founding = bootstrap_flags({name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=True)})
         self.folder = folder
         self._flags = list(flags)
         self._etcd_keyspaces = etcd
@@ -253,12 +244,9 @@ class ProcessCluster:
 
         async def led() -> bool:
             nonlocal found
-            best = 0
-            for name, node in self.nodes.items():
-                row = await self.replica(name, shard) if node.running else None
-                if row is not None and row["role"] == "leader" and row["term"] > best:
-                    found, best = name, row["term"]
-            return best > 0
+            statuses = {name: await self.get(name, "/v1/status") for name, node in self.nodes.items() if node.running}
+            found = leader_among(statuses, shard) or ""
+            return bool(found)
 
         await until(led, what=f"shard {shard} has a leader")
         return found
@@ -288,3 +276,20 @@ class ProcessCluster:
         status = await self.get(name, "/v1/status")
         rows = [row for row in status["shards"] if row["id"] == shard] if status else []
         return rows[0] if rows else None
+
+
+def bootstrap_flags(addresses: Mapping[str, str]) -> list[str]:
+    """The flags that make the nodes with these names and advertised addresses a new cluster."""
+    members = ",".join(f"{name}={address}" for name, address in addresses.items())
+    return ["--initial-cluster", members] if len(addresses) > 1 else []
+
+
+def leader_among(statuses: Mapping[str, Any], shard: int) -> str | None:
+    """The node that claims to lead the shard in the highest term, given each node's /v1/status or None."""
+    terms = {
+        name: row["term"]
+        for name, status in statuses.items()
+        for row in (status["shards"] if status else ())
+        if row["id"] == shard and row["role"] == "leader"
+    }
+    return max(terms, key=terms.__getitem__, default=None)

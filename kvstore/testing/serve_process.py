@@ -77,3 +77,11 @@ class ServeProcess:
         assert self._process is not None
         async with asyncio.timeout(seconds_max):
             return await self._process.wait()
+
+    def output(self, since: int = 0) -> list[str]:
+        """The lines of its log from byte `since` on."""
+        return self.log.read_bytes()[since:].decode("utf-8", "replace").splitlines() if self.log.exists() else []
+
+    @property
+    def output_bytes(self) -> int:
+        return self.log.stat().st_size if self.log.exists() else 0
