@@ -1,70 +1,40 @@
-"""A real three-node cluster for the tests of kvctl, in a thread of its own: the commands run loops of their own."""
+"""Runs kvctl against a real three-node cluster on another thread, because commands run their own event loops."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import orjson
 import pytest
-import uvloop
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import kvctl
-from kvstore.testing import LocalCluster
+from kvstore.testing import LocalCluster, ThreadedCluster
 
 T = TypeVar("T")
-WAIT_SECONDS = 60.0
 
 
-class ClusterThread:
-    """Runs a LocalCluster; `ask` runs a coroutine beside it and waits for the result."""
+@contextmanager
+def three_nodes() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(nodes=3) as cluster:
+        wait_members(cluster, 3)
+        yield cluster
 
-    def __init__(self) -> None:
-        self.cluster: LocalCluster | None = None
-        self._loop = uvloop.new_event_loop()  # as nodes run on; asyncio's own drops connections that it is accepting
-        self._started: Future[None] = Future()
-        self._end = asyncio.Event()
-        self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._run(),), name="cluster")
 
-    def __enter__(self) -> ClusterThread:
-        self._thread.start()
-        self._started.result(WAIT_SECONDS)
-        return self
+def endpoints_of(cluster: ThreadedCluster) -> str:
+    return ",".join(cluster.endpoints)
 
-    def __exit__(self, *_: object) -> None:
-        self._loop.call_soon_threadsafe(self._end.set)
-        self._thread.join(WAIT_SECONDS)
-        assert not self._thread.is_alive(), "the cluster did not stop"
-        self._loop.close()
 
-    async def _run(self) -> None:
-        try:
-            async with LocalCluster(nodes=3) as cluster:
-                self.cluster = cluster
-                await cluster.until(lambda: all_know(cluster, 3))
-                self._started.set_result(None)
-                await self._end.wait()
-        except BaseException as error:
-            if self._started.done():
-                raise
-            self._started.set_exception(error)
+def on_loop(cluster: ThreadedCluster, work: Callable[[LocalCluster], Awaitable[T]]) -> T:
+    """Run `work` on the nodes' own thread, where it may touch their internals."""
+    return cluster._call(work(cluster._cluster))
 
-    @property
-    def endpoints(self) -> str:
-        assert self.cluster is not None, "the cluster runs inside the context only"
-        return ",".join(self.cluster.endpoints)
 
-    def ask(self, work: Callable[[LocalCluster], Awaitable[T]]) -> T:
-        async def run() -> T:
-            assert self.cluster is not None
-            return await work(self.cluster)
-
-        return asyncio.run_coroutine_threadsafe(run(), self._loop).result(WAIT_SECONDS)
+def wait_members(cluster: ThreadedCluster, members: int) -> None:
+    on_loop(cluster, lambda local: local.until(lambda: all_know(local, members)))
 
 
 async def all_know(cluster: LocalCluster, members: int) -> bool:
@@ -102,14 +72,14 @@ class Kvctl:
 
 
 @pytest.fixture(scope="package")
-def cluster() -> Iterator[ClusterThread]:
-    with ClusterThread() as thread:
-        yield thread
+def cluster() -> Iterator[ThreadedCluster]:
+    with three_nodes() as running:
+        yield running
 
 
 @pytest.fixture
-def ctl(cluster: ClusterThread) -> Iterator[Kvctl]:
+def ctl(cluster: ThreadedCluster) -> Iterator[Kvctl]:
     """kvctl of the shared cluster, whose default keyspace is empty before each test."""
-    run = Kvctl(cluster.endpoints)
+    run = Kvctl(endpoints_of(cluster))
     run("delete-range", "--all", "--yes")
     yield run

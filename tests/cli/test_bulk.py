@@ -25,7 +25,8 @@ from kvstore.cli.transfer import bulk
 from kvstore.cli.transfer.bulk import Import, Reader, put_all
 from kvstore.client import SyncClient
 from kvstore.operations import Item
-from tests.cli.conftest import ClusterThread, Kvctl
+from kvstore.testing import ThreadedCluster
+from tests.cli.conftest import Kvctl, endpoints_of
 
 
 def test_a_round_trip_of_any_bytes(ctl: Kvctl, tmp_path: Path) -> None:
@@ -190,8 +191,14 @@ async def test_answers_are_taken_while_a_pipe_is_quiet() -> None:
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_ctrl_c_ends_an_import_from_a_quiet_pipe(cluster: ClusterThread, ctl: Kvctl, named: bool) -> None:
-    command = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()", "--endpoints", cluster.endpoints]
+def test_ctrl_c_ends_an_import_from_a_quiet_pipe(cluster: ThreadedCluster, ctl: Kvctl, named: bool) -> None:
+    command = [
+        sys.executable,
+        "-c",
+        "from kvstore.cli.main import kvctl; kvctl()",
+        "--endpoints",
+        endpoints_of(cluster),
+    ]
     command += ["import", "/dev/stdin" if named else "-"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdin is not None

@@ -7,7 +7,7 @@ import orjson
 from kvstore.base.shards import keyspace_prefix
 from kvstore.storage.protocol import Record
 from kvstore.testing import LocalCluster
-from tests.cli.conftest import ClusterThread, Kvctl
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 
 
 async def settled(cluster: LocalCluster) -> None:
@@ -32,16 +32,16 @@ def findings(ctl: Kvctl) -> list[str]:
 
 
 def test_a_diverged_replica_is_reported_and_rebuilt() -> None:
-    with ClusterThread() as cluster:
-        ctl = Kvctl(cluster.endpoints)
-        cluster.ask(settled)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
+        on_loop(cluster, settled)
         assert "2 shards: 2 consistent" in ctl("check").stdout
-        name = cluster.ask(diverge_a_follower)
+        name = on_loop(cluster, diverge_a_follower)
         lines = ctl("check", "2", exit_code=1).stdout.splitlines()
         assert [line.split()[0] for line in lines if "(rebuilding)" in line] == [name]
         (why,) = findings(ctl)
         assert name in why
-        cluster.ask(settled)
+        on_loop(cluster, settled)
         assert not findings(ctl)
         reports = orjson.loads(ctl("check", "99", "2", "-o", "json", exit_code=1).stdout)
         assert [report["status"] for report in reports] == ["incomplete", "consistent"]

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.testing import LocalCluster
-from tests.cli.conftest import ClusterThread, Kvctl, all_know
+from kvstore.testing import LocalCluster, ThreadedCluster
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes, wait_members
 
 
 def test_status(ctl: Kvctl) -> None:
@@ -79,12 +79,12 @@ def test_operators(ctl: Kvctl) -> None:
     ctl("operators")
 
 
-def test_transfer_moves_the_leadership_and_nothing_is_lost(cluster: ClusterThread, ctl: Kvctl) -> None:
+def test_transfer_moves_the_leadership_and_nothing_is_lost(cluster: ThreadedCluster, ctl: Kvctl) -> None:
     ctl("put", "before", "1")
-    leader = cluster.ask(lambda running: running.leader(2))
+    leader = cluster.leader(2)
     other = next(name for name in ("n1", "n2", "n3") if name != leader)
     assert ctl("shards", "transfer", "2", other).stdout == f"{other} leads shard 2\n"
-    assert cluster.ask(lambda running: running.leader(2)) == other
+    assert cluster.leader(2) == other
     assert ctl("get", "before").stdout == "1\n"
     assert ctl.json("shards", "transfer", "2", leader)["leader"] == leader
 
@@ -101,18 +101,18 @@ def test_what_is_not_there(ctl: Kvctl) -> None:
 
 def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
     """A node that is removed loses its replicas to others; one taken off by hand is put back."""
-    with ClusterThread() as thread:
-        thread.ask(lambda running: running.add("n4"))
-        thread.ask(lambda running: running.until(lambda: all_know(running, 4)))
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        cluster.add("n4")
+        wait_members(cluster, 4)
+        ctl = Kvctl(endpoints_of(cluster))
 
         def settled(*, without: str = "") -> list[str]:
-            thread.ask(lambda running: running.until(lambda: has_three(running, without)))
+            on_loop(cluster, lambda running: running.until(lambda: has_three(running, without)))
             return sorted(replica["node"] for replica in ctl.json("shards")[1]["replicas"])
 
         def follower() -> str:
             """A founder that leads nothing."""
-            leaders = {thread.ask(lambda running: running.leader(1)), thread.ask(lambda running: running.leader(2))}
+            leaders = {cluster.leader(1), cluster.leader(2)}
             return next(name for name in ("n1", "n2", "n3") if name not in leaders)
 
         ctl("put", "a", "1")
@@ -121,7 +121,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
         assert ctl("node", "remove", gone, "--yes").stdout == f"removed {gone}\n"
         left = [name for name in ("n1", "n2", "n3", "n4") if name != gone]
         assert settled(without=gone) == left
-        thread.ask(lambda running: running.kill(gone))
+        cluster.kill(gone)
         assert [row["name"] for row in ctl.json("members")] == left
         assert ctl("get", "a").stdout == "1\n"
         assert ctl("replicas", "remove", "2", "n4").stdout == "shard 2 has no replica on n4 any more\n"
@@ -261,8 +261,8 @@ def test_something_else_answers_there() -> None:
 
 
 def test_split_at_a_key_and_in_the_middle() -> None:
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
         for number in range(8):
             ctl("put", f"split-{number}", "v" * 50)
         answer = ctl.json("shards", "split", "--at", "split-4")
@@ -283,8 +283,8 @@ def test_split_at_a_key_and_in_the_middle() -> None:
 def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
     """As it is typed, and as `kvctl shards` shows it: a bound that is pasted is that bound."""
     key = "@base64:AP8="
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
         ctl("put", key, "v")
         assert ctl.json("explain", key)["exists"] is True
         child = ctl.json("shards", "split", "--at", key)["child"]

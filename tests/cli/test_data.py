@@ -6,7 +6,8 @@ import pytest
 
 from kvstore.base.errors import Timeout, Unavailable
 from kvstore.cli.target import Target
-from tests.cli.conftest import ClusterThread, Kvctl
+from kvstore.testing import ThreadedCluster
+from tests.cli.conftest import Kvctl, endpoints_of
 
 
 def test_put_get_delete(ctl: Kvctl) -> None:
@@ -159,14 +160,14 @@ def test_an_unknown_keyspace(ctl: Kvctl) -> None:
     assert "nobody" in line
 
 
-def test_options_may_stand_before_and_after_and_the_later_counts(cluster: ClusterThread, ctl: Kvctl) -> None:
+def test_options_may_stand_before_and_after_and_the_later_counts(cluster: ThreadedCluster, ctl: Kvctl) -> None:
     ctl("put", "a", "1")
     nowhere = Kvctl("http://127.0.0.1:1")
-    assert nowhere("--endpoints", cluster.endpoints, "get", "a").stdout == "1\n"
-    assert nowhere("get", "a", "--endpoints", cluster.endpoints).stdout == "1\n"
+    assert nowhere("--endpoints", endpoints_of(cluster), "get", "a").stdout == "1\n"
+    assert nowhere("get", "a", "--endpoints", endpoints_of(cluster)).stdout == "1\n"
     assert ctl("-o", "json", "get", "a", "-o", "table").stdout == "1\n"
     assert ctl("-o", "json", "get", "a").stdout == ctl("get", "a", "-o", "json").stdout
-    one = cluster.endpoints.split(",")[1].removeprefix("http://")
+    one = cluster.endpoints[1].removeprefix("http://")
     assert nowhere("--endpoints", one, "get", "a").stdout == "1\n"
 
 

@@ -6,9 +6,9 @@ one place each; then kvctl against a real cluster.
 
 from __future__ import annotations
 
-import asyncio
 import io
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import orjson
@@ -21,8 +21,9 @@ from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence
 from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
 from kvstore.cli.diagnosis.observed import Observed, Trouble
 from kvstore.cli.diagnosis.top import picture
+from kvstore.testing.polling import eventually
 from tests.api.sample_cluster import SampleCluster, SampleRouter, busy
-from tests.cli.conftest import ClusterThread, Kvctl
+from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 
 
 def observe(cluster: SampleCluster, **changed: Any) -> Observed:
@@ -301,7 +302,15 @@ def wrong_but_disks(ctl: Kvctl) -> list[str]:
     return [one["check"] for one in found if one["level"] != REMARK and one["check"] not in ("disk", *OF_THE_PAST)]
 
 
-def test_a_real_cluster_is_well_and_explained(ctl: Kvctl) -> None:
+@pytest.fixture
+def unused() -> Iterator[Kvctl]:
+    """kvctl of a new cluster. The doctor reports recent overload, which other tests cause in the shared one."""
+    with three_nodes() as cluster:
+        yield Kvctl(endpoints_of(cluster))
+
+
+def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
+    ctl = unused
     ctl("put", "a/1", "x")
     result = ctl("doctor", exit_code=None)
     assert wrong_but_disks(ctl) == []
@@ -330,21 +339,15 @@ def test_a_real_cluster_in_one_picture(ctl: Kvctl) -> None:
 
 
 def test_a_killed_node_is_found_and_its_return_too() -> None:
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
         ctl("put", "k", "v")
-        thread.ask(lambda running: running.kill("n2"))
+        cluster.kill("n2")
         result = ctl("doctor", exit_code=1)
         assert "node n2 (" in result.stdout
         assert "kvctl node remove n2" in result.stdout
-        thread.ask(lambda running: running.start("n2"))
-
-        async def well(_: Any) -> None:
-            async with asyncio.timeout(20):
-                while await asyncio.to_thread(wrong_but_disks, ctl):
-                    pass
-
-        thread.ask(well)
+        cluster.start("n2")
+        eventually(lambda: not wrong_but_disks(ctl), seconds=20)
 
 
 def test_nobody_is_there() -> None:

@@ -6,7 +6,6 @@ after the other at the end. Where a fault can't be had in one process, what the 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,9 @@ import pytest
 import kvstore.node
 from kvstore.base.clock import SystemClock
 from kvstore.storage.disk_watch import DiskWatch
-from kvstore.testing import LocalCluster
-from tests.cli.conftest import ClusterThread, Kvctl
+from kvstore.testing import LocalCluster, ThreadedCluster
+from kvstore.testing.polling import eventually
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.test_doctor import OF_THE_PAST
 
 pytestmark = pytest.mark.slow
@@ -32,12 +32,12 @@ def space(path: Path) -> tuple[int, int]:
 
 
 @pytest.fixture(scope="module")
-def own() -> Iterator[ClusterThread]:
+def own() -> Iterator[ThreadedCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kvstore.node.node, "disk_space", space)
         patch.setitem(DiskWatch.__init__.__kwdefaults__, "space", space)
-        with ClusterThread() as thread:
-            yield thread
+        with three_nodes() as cluster:
+            yield cluster
 
 
 def found(ctl: Kvctl) -> dict[str, str]:
@@ -47,16 +47,17 @@ def found(ctl: Kvctl) -> dict[str, str]:
     return {one["check"]: one["what"] for one in said if one["level"] != "remark" and one["check"] not in OF_THE_PAST}
 
 
-def until(thread: ClusterThread, ctl: Kvctl, seen: Callable[[dict[str, str]], bool]) -> dict[str, str]:
-    """Look until it is so: what a node tells others takes its seconds. Raises TimeoutError."""
+def findings_once(ctl: Kvctl, expected: Callable[[dict[str, str]], bool]) -> dict[str, str]:
+    """The first findings that are as expected. Reports take seconds to reach other nodes."""
+    findings: dict[str, str] = {}
 
-    async def wait(_: LocalCluster) -> dict[str, str]:
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while not seen(told := await asyncio.to_thread(found, ctl)):
-                pass
-        return told
+    def reported() -> bool:
+        nonlocal findings
+        findings = found(ctl)
+        return expected(findings)
 
-    return thread.ask(wait)
+    eventually(reported, seconds=PATIENCE_SECONDS)
+    return findings
 
 
 class Ahead(SystemClock):
@@ -64,10 +65,10 @@ class Ahead(SystemClock):
         return super().wall_ms() + 3_000
 
 
-def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ClusterThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    ctl = Kvctl(own.endpoints)
+def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    ctl = Kvctl(endpoints_of(own))
     ctl("put", "k", "v")
-    assert until(own, ctl, lambda told: not told) == {}
+    assert findings_once(ctl, lambda findings: not findings) == {}
     monkeypatch.setattr("kvstore.node.gossip.__version__", "0.2.9")
     clocks: list[Any] = []
 
@@ -88,29 +89,29 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ClusterThread, mon
         await cluster.stop("n3")
         await cluster.start("n3")
 
-    own.ask(begin)
-    told = until(own, ctl, lambda told: {"disk", "clock", "replica_failed", "versions"} <= set(told))
-    assert told["disk"] == "the disk of n2 is 90% full"
-    assert told["clock"].startswith("the clock of n1 is ")
-    assert told["replica_failed"] == "the replica of shard 2 on n3 has stopped: stopped by a test"
-    assert "0.2.9 on n3" in told["versions"]
+    on_loop(own, begin)
+    findings = findings_once(ctl, lambda findings: {"disk", "clock", "replica_failed", "versions"} <= set(findings))
+    assert findings["disk"] == "the disk of n2 is 90% full"
+    assert findings["clock"].startswith("the clock of n1 is ")
+    assert findings["replica_failed"] == "the replica of shard 2 on n3 has stopped: stopped by a test"
+    assert "0.2.9 on n3" in findings["versions"]
     monkeypatch.undo()
-    own.ask(heal)
-    assert until(own, ctl, lambda told: not told) == {}
+    on_loop(own, heal)
+    assert findings_once(ctl, lambda findings: not findings) == {}
 
 
-def test_how_far_followers_are_is_known(own: ClusterThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_how_far_followers_are_is_known(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a bound below nought whoever is up is behind."""
     monkeypatch.setattr("kvstore.cli.diagnosis.doctor.LAG_ENTRIES", -1)
-    assert found(Kvctl(own.endpoints))["lagging"].startswith(("n1 lags by ", "n2 lags by ", "n3 lags by "))
+    assert found(Kvctl(endpoints_of(own)))["lagging"].startswith(("n1 lags by ", "n2 lags by ", "n3 lags by "))
 
 
-def test_one_node_is_lost_then_the_majority(own: ClusterThread) -> None:
-    ctl = Kvctl(own.endpoints)
-    own.ask(lambda cluster: cluster.kill("n3"))
-    told = until(own, ctl, lambda told: "under_replicated" in told and "no_leader" not in told)
-    assert told["node_down"].startswith("node n3 (")
-    assert "no_quorum" not in told
-    own.ask(lambda cluster: cluster.kill("n2"))
-    told = until(own, ctl, lambda told: {"no_quorum", "no_placement_driver"} <= set(told))
-    assert told["no_quorum"] == "shard 2 can't be read or written: no quorum"
+def test_one_node_is_lost_then_the_majority(own: ThreadedCluster) -> None:
+    ctl = Kvctl(endpoints_of(own))
+    own.kill("n3")
+    findings = findings_once(ctl, lambda findings: "under_replicated" in findings and "no_leader" not in findings)
+    assert findings["node_down"].startswith("node n3 (")
+    assert "no_quorum" not in findings
+    own.kill("n2")
+    findings = findings_once(ctl, lambda findings: {"no_quorum", "no_placement_driver"} <= set(findings))
+    assert findings["no_quorum"] == "shard 2 can't be read or written: no quorum"

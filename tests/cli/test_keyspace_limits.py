@@ -6,7 +6,7 @@ import random
 import pytest
 
 from kvstore.cli.admin.keyspaces import parse_size
-from tests.cli.conftest import ClusterThread, Kvctl
+from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 
 
 def test_sizes():
@@ -19,8 +19,8 @@ def test_sizes():
 
 @pytest.mark.slow
 def test_limits_are_set_and_listed():
-    with ClusterThread() as thread:
-        ctl, command = Kvctl(thread.endpoints), ("keyspaces", "set", "default")
+    with three_nodes() as cluster:
+        ctl, command = Kvctl(endpoints_of(cluster)), ("keyspaces", "set", "default")
         ctl("keyspaces", "create", "other")
         ctl(*command, "--quota", "1GiB", "--suspend")
         output = ctl(*command, "--rate-limit", "5000").stdout

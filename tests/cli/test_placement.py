@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tests.cli.conftest import ClusterThread, Kvctl, all_know
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes, wait_members
 from tests.cli.test_cluster import recording_server
 
 
@@ -41,14 +41,14 @@ def test_settings_that_are_not_possible(ctl: Kvctl) -> None:
 
 
 def test_a_node_is_drained_and_takes_part_again() -> None:
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
-        driver = thread.ask(lambda running: running.leader(1))  # it would have to hear all nodes anew
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
+        driver = cluster.leader(1)  # it would have to hear all nodes anew
         name = next(one for one in ("n1", "n2", "n3") if one != driver)
         assert ctl("node", "drain", name).stdout.startswith(f"{name} is being drained; ")
         assert ctl("node", "undrain", name).stdout == f"{name} accepts replicas again\n"
-        thread.ask(lambda running: running.add("n4"))
-        thread.ask(lambda running: running.until(lambda: all_know(running, 4)))
+        cluster.add("n4")
+        wait_members(cluster, 4)
         done = ctl("node", "drain", name, "--wait")
         assert done.stdout == f"{name} is empty\n"
         assert done.stderr  # how far it was
@@ -61,9 +61,9 @@ def test_a_node_is_drained_and_takes_part_again() -> None:
 
 
 def test_the_wait_for_a_drain_that_nobody_can_take_over_is_bounded() -> None:
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
-        driver = thread.ask(lambda running: running.leader(1))
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
+        driver = cluster.leader(1)
         name = next(one for one in ("n1", "n2", "n3") if one != driver)
         line = ctl("node", "drain", name, "--wait", "--wait-max", "3", exit_code=1).stderr.splitlines()[-1]
         assert line.startswith("kvctl: TIMEOUT: after 3 s the node is not empty: ")
@@ -115,11 +115,11 @@ def test_what_blocks_a_drain_is_told() -> None:
 
 def test_shards_are_scattered() -> None:
     """What was begun is told; asked again it says the same, or that there is nothing left."""
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
         ctl("settings", "set", "rebalance=false")
-        thread.ask(lambda running: running.add("n4"))
-        thread.ask(lambda running: running.until(lambda: all_know(running, 4)))
+        cluster.add("n4")
+        wait_members(cluster, 4)
         for key in ("f", "m", "t"):
             ctl("shards", "split", "--at", key)
         assert not any("n4" in str(row["replicas"]) for row in ctl.json("shards"))
@@ -132,7 +132,7 @@ def test_shards_are_scattered() -> None:
             held = [place["node"] for row in rows for place in row["replicas"]]
             return len(held) == 12 and all(held.count(name) == 3 for name in ("n1", "n2", "n3", "n4"))
 
-        thread.ask(lambda running: running.until(parted))
+        on_loop(cluster, lambda running: running.until(parted))
         assert {row["kind"] for row in ctl.json("operators")} >= {"scatter"}
         assert ctl.json("shards", "scatter", "2")["shards"] == [2]
         assert ctl.error("shards", "scatter", "99", exit_code=3).startswith("kvctl: NOT_FOUND: ")
@@ -151,8 +151,8 @@ def test_a_key_group_that_is_too_large_is_named() -> None:
 
 
 def test_keyspaces_are_created_and_listed() -> None:
-    with ClusterThread() as thread:
-        ctl = Kvctl(thread.endpoints)
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
         assert ctl("keyspaces", "create", "orders", "--replicas", "2").stdout == "keyspace orders created\n"
         assert ctl("keyspaces", "create", "orders").stdout == "keyspace orders already exists\n"
         assert ctl.error("keyspaces", "create", "orders", "--replicas", "3", exit_code=4).startswith(

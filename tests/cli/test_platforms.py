@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.backup.directory import BackupDirectory, DirectoryRefused
 from kvstore.cli.main import KVCTL
-from tests.cli.conftest import ClusterThread
+from tests.cli.conftest import endpoints_of, three_nodes
 from tests.cli.test_dev import all_gone, dev
 
 WITHOUT_POSIX = """
@@ -69,10 +69,10 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     ]
     others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
     assert {command.split()[0] for command in succeeding + others} >= KVCTL.keys()
-    with ClusterThread() as cluster:
+    with three_nodes() as cluster:
         result = subprocess.run(
             [sys.executable, "-c", WITHOUT_POSIX, *succeeding, *others],
-            env=os.environ | {"KVCTL_ENDPOINTS": cluster.endpoints, "KVCTL_TRACEBACK": "1"},
+            env=os.environ | {"KVCTL_ENDPOINTS": endpoints_of(cluster), "KVCTL_TRACEBACK": "1"},
             input='{"then": [{"op": "get", "key": "a"}]}',
             cwd=tmp_path,
             capture_output=True,
