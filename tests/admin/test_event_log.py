@@ -119,7 +119,7 @@ def test_changes_of_members(before: MemberSeen | None, after: MemberSeen, expect
     assert [(one.level, one.text) for one in events] == ([expected] if expected else [])
 
 
-def test_the_first_look_tells_nothing() -> None:
+def test_the_first_look_reports_nothing() -> None:
     assert told(([route(2)], [member("n1"), member("n2", "dead")])) == []
 
 

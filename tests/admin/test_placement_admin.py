@@ -54,7 +54,7 @@ async def test_a_swap_does_not_happen_long_after_its_operator_was_cancelled() ->
 
 
 @simulated
-async def test_the_answer_to_a_step_tells_the_shards_load() -> None:
+async def test_the_answer_to_a_step_reports_the_shards_load() -> None:
     """Of a busy shard that counts as idle for a moment, the leader would be given others."""
     async with World(nodes=3, spare=1) as world:
         node = await world.leader()

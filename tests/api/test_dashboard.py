@@ -33,7 +33,7 @@ async def test_the_page_names_no_other_host(api: Served) -> None:
     assert not re.search(rb"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(| style=\"", body)
 
 
-async def test_a_browser_that_has_the_page_is_told_so(api: Served) -> None:
+async def test_a_cached_page_is_not_modified(api: Served) -> None:
     response, _ = await api.call("GET", "/")
     tag = response.headers["ETag"]
     response, body = await api.call("GET", "/", headers={"If-None-Match": tag})

@@ -255,7 +255,7 @@ async def test_many_pipelined_in_one_packet_are_all_answered(api: Served) -> Non
 
 
 @pytest.mark.usefixtures("no_drain_timeout")
-async def test_a_stopping_node_answers_what_is_under_way_here(api: Served) -> None:
+async def test_a_stopping_node_answers_what_is_in_flight_here(api: Served) -> None:
     async with line(api) as connection:
         await connection.ask("PUT", "/v1/kv/default/k", body=b"v")
         api.router.hold = True

@@ -34,7 +34,7 @@ class HeldReads:
 
 
 @pytest.mark.usefixtures("no_drain_timeout")
-async def test_what_is_under_way_is_answered_and_nothing_more_is_taken(api: Served) -> None:
+async def test_what_is_in_flight_is_answered_and_nothing_more_is_taken(api: Served) -> None:
     url = f"http://127.0.0.1:{api.port}"
     async with api.http.put(f"{url}/v1/kv/default/a", data=b"1") as response:
         assert response.status == 200
@@ -60,7 +60,7 @@ async def get(api: Served, url: str) -> tuple[int, bytes]:
 
 
 @pytest.mark.usefixtures("no_drain_timeout")
-async def test_one_who_only_looks_on_is_told_to_leave(api: Served) -> None:
+async def test_one_who_only_looks_on_is_asked_to_leave(api: Served) -> None:
     async with api.http.get(f"http://127.0.0.1:{api.port}/v1/events") as events:
         await events.content.readany()
         async with asyncio.timeout(30):

@@ -135,7 +135,7 @@ async def test_who_comes_later_gets_a_map_of_now(api: Served, monkeypatch: pytes
 
 
 @pytest.mark.usefixtures("quick")
-async def test_events_are_told_once_and_kept_for_who_comes_later(api: Served) -> None:
+async def test_events_are_reported_once_and_kept_for_who_comes_later(api: Served) -> None:
     def event(number: int) -> Event:
         return Event(number=number, at_ms=5, kind=Kind.LEADER, level=Level.INFO, text="t", shards=(2,), count=1)
 
@@ -287,7 +287,7 @@ async def test_running_operators_end_with_their_driver(api: Served) -> None:
     assert beat["operators"] == [{"state": "done"}]
 
 
-def test_maps_make_anew_what_has_changed() -> None:
+def test_maps_rebuild_what_has_changed() -> None:
     """The second map says what the first would have said of the same routes."""
     old = [Route(shard, 1, b"%d" % shard, b"", 1, 1, 5, "n1", None, (("n1", "", 1), ("n2", "", 2))) for shard in (2, 3)]
     new = [old[0], Route(4, 1, b"\xff", b"", 1, 1, 6, None, None, (("n3", "", 1),))]

@@ -121,7 +121,7 @@ async def test_a_declared_length_over_the_limit_is_refused_without_reading(api: 
     await others_are_served(api)
 
 
-async def test_a_client_that_waits_for_permission_is_told_no_at_once(api: Served) -> None:
+async def test_a_client_that_waits_for_permission_is_refused_at_once(api: Served) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     writer.write(HEAD + b"Content-Length: 4294967296\r\nExpect: 100-continue\r\n\r\n")
     assert (await asyncio.wait_for(reader.readline(), 5)).startswith(b"HTTP/1.1 413")

@@ -15,7 +15,7 @@ from tests.api.conftest import Serve, Served
 from tests.api.fake_backend import STAMP_MS
 
 
-async def test_put_and_get_keep_every_byte_and_tell_revisions(api: Served) -> None:
+async def test_put_and_get_keep_every_byte_and_report_revisions(api: Served) -> None:
     value = bytes(range(256))
     put, body = await api.call("PUT", "/v1/kv/default/k", data=value)
     assert (put.status, put.headers["ETag"], json.loads(body)) == (200, '"1"', {"revision": 1})
@@ -85,7 +85,7 @@ async def test_an_unknown_keyspace_is_not_found(api: Served, keyspace: str) -> N
     assert (await api.problem("GET", f"/v1/kv/{keyspace}"))["code"] == "NOT_FOUND"
 
 
-async def test_a_missing_key_is_not_found_and_head_tells_without_a_body(api: Served) -> None:
+async def test_a_missing_key_is_not_found_and_head_reports_without_a_body(api: Served) -> None:
     document = await api.problem("GET", "/v1/kv/default/k")
     assert (document["code"], document["definite"], document["retry"]) == ("NOT_FOUND", True, "never")
     await api.call("PUT", "/v1/kv/default/k", data=b"value")
@@ -207,7 +207,7 @@ async def test_an_idempotency_key_is_a_session_of_one_mutation(api: Served) -> N
     assert (api.router.calls[-1]["session"], api.router.calls[-1]["low"]) == (b"", 0)
 
 
-async def test_stale_reads_tell_from_how_far_back(api: Served) -> None:
+async def test_stale_reads_report_from_how_far_back(api: Served) -> None:
     await api.call("PUT", "/v1/kv/default/k", data=b"v")
     response, _ = await api.call("GET", "/v1/kv/default/k?consistency=stale&max_staleness_ms=50")
     assert (response.headers["Kv-Applied-Index"], response.headers["Kv-Age-Ms"]) == ("42", "7")

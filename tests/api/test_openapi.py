@@ -55,7 +55,7 @@ def test_every_route_is_described_and_nothing_else() -> None:
     assert routes == described
 
 
-def test_operation_ids_are_unique_and_every_code_is_told() -> None:
+def test_operation_ids_are_unique_and_every_code_is_documented() -> None:
     operations = [operation for item in DOCUMENT["paths"].values() for operation in item.values()]
     identifiers = [operation["operationId"] for operation in operations]
     assert len(set(identifiers)) == len(identifiers)

@@ -66,7 +66,7 @@ async def test_prefix_bounds_limit_and_reverse(start: Serve, cuts: tuple[bytes, 
     assert await scan_all(api, "prefix=%FF") == []
 
 
-async def test_a_split_under_way_loses_no_key(start: Serve) -> None:
+async def test_a_split_in_progress_loses_no_key(start: Serve) -> None:
     api: Served = await start()
     await fill(api, "a", "b", "c")
     split_once(api, b"b")
@@ -121,7 +121,7 @@ async def test_a_delete_range_sent_again_after_a_merge_deletes_the_rest(start: S
     assert (json.loads(body)["cursor"], api.router.state.data) == (None, {})
 
 
-async def test_deleting_needs_to_be_told_what(api: Served) -> None:
+async def test_deleting_requires_a_range(api: Served) -> None:
     await fill(api, "a")
     for query in ("", "?prefix=", "?start=", "?all=false", "?prefix=a&all=true", "?limit=1"):
         assert (await api.problem("DELETE", f"/v1/kv/default{query}"))["code"] == "INVALID"
@@ -164,7 +164,7 @@ async def test_the_router_gets_one_scan_with_the_limits(api: Served) -> None:
     assert response.headers["Kv-Age-Ms"] == "7"
 
 
-async def test_a_range_that_stays_stale_is_told_so(api: Served) -> None:
+async def test_a_range_that_stays_stale_is_reported(api: Served) -> None:
     api.router.on_call = lambda: api.router.state.cut([])
     document = await api.problem("GET", "/v1/kv/default?timeout_ms=2000")
     assert (document["code"], document["retry"]) == ("STALE_ROUTE", "reroute")

@@ -286,7 +286,7 @@ def test_mismatches_and_sessions_pass_through() -> None:
     assert wire.metrics.stream_operations == 3
 
 
-def test_a_stopping_node_refuses_what_comes_and_answers_what_is_under_way() -> None:
+def test_a_stopping_node_refuses_what_comes_and_answers_what_is_in_flight() -> None:
     wire = Wire()
     wire.router.hold = True
     wire.send(put(1))
@@ -338,7 +338,7 @@ def routes_of(wire: Wire) -> list[tuple[int, int, int, bool]]:
     return [(reply.id, reply.version, len(reply.routes), reply.whole) for reply in replies]
 
 
-def test_routes_are_told_with_the_nodes_that_are_alive() -> None:
+def test_routes_are_reported_with_the_nodes_that_are_alive() -> None:
     wire = Wire()
     wire.send(GetRoutes(4))
     routes = wire.one(Routes)
@@ -346,7 +346,7 @@ def test_routes_are_told_with_the_nodes_that_are_alive() -> None:
     assert (routes.id, routes.version, routes.keyspaces, routes.whole) == (4, 3, {"default": 1}, True)
 
 
-def test_routes_of_another_version_are_told_at_once_and_without_wait_nothing_waits() -> None:
+def test_routes_of_another_version_are_reported_at_once_and_without_wait_nothing_waits() -> None:
     wire = Wire()
     wire.send(GetRoutes(1, 2, 30_000), GetRoutes(2, 0, 30_000), GetRoutes(3, 3))
     assert routes_of(wire) == [(1, 3, 1, True), (2, 3, 1, True), (3, 3, 0, False)]
@@ -365,7 +365,7 @@ def test_who_waits_is_answered_with_the_change_and_holds_nothing_up() -> None:
     assert wire.router.watches == []
 
 
-def test_after_the_time_the_same_version_is_told() -> None:
+def test_after_the_time_the_same_version_is_reported() -> None:
     wire = Wire()
     wire.send(GetRoutes(1, 3, 50))
     assert wire.router.waited == [(3, 0.05)]

@@ -199,7 +199,7 @@ async def test_a_clients_ping_is_answered(api: Served) -> None:
         assert (message.type, message.data) == (WSMsgType.PONG, b"x")
 
 
-async def test_a_stopping_node_finishes_what_is_under_way(api: Served) -> None:
+async def test_a_stopping_node_finishes_what_is_in_flight(api: Served) -> None:
     api.router.hold = True
     async with stream(api) as socket, stream(api) as idle:
         await socket.send_bytes(encode([put(1)]))

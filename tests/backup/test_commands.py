@@ -86,7 +86,7 @@ def test_help_names_all_ways() -> None:
     assert "--rate" in run("backup", "take", "--help").stdout
 
 
-def test_the_floor_tells_backups_apart(tmp_path: Path) -> None:
+def test_the_floor_distinguishes_backups(tmp_path: Path) -> None:
     """Above the gap, below a number that JSON can't carry, and another one for each backup."""
     floors = set()
     for number in range(20):

@@ -137,7 +137,7 @@ async def test_a_caller_that_goes_away_while_it_waits() -> None:
         source.close()
 
 
-async def test_a_replica_whose_disk_gives_back_damage_is_made_anew() -> None:
+async def test_a_replica_whose_disk_gives_back_damage_is_rebuilt() -> None:
     async with LocalCluster(3) as cluster, cluster.client() as client:
         await client.put(b"a", b"1")
         leader = await cluster.leader()

@@ -195,7 +195,7 @@ def test_the_picture_fits_the_terminal(columns: int, rows: int, shards: int) -> 
     assert sum(line.startswith("■ n") for line in lines) >= 4
 
 
-def test_the_picture_tells_the_worst_first() -> None:
+def test_the_picture_reports_the_worst_first() -> None:
     cluster = SampleCluster(nodes=5, shards=40)
     cluster.kill("n3", heal=False)
     lines = shown(observe(cluster))
@@ -232,7 +232,7 @@ def test_what_has_no_room_is_counted() -> None:
     assert lines[6] == "    and 3 more: kvctl doctor"
 
 
-def test_a_replica_that_has_stopped_is_told_by_its_node() -> None:
+def test_a_replica_that_has_stopped_is_reported_by_its_node() -> None:
     one = evidence()
     one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, "failed": [7], "damaged": [8]}
     assert checks(one) == [("replica_failed", BAD), ("replica_damaged", WARNING)]

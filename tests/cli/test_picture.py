@@ -27,7 +27,7 @@ def test_a_node_s_own_words() -> None:
     assert view.replicas[2].applied == 7
 
 
-def test_what_a_node_does_not_tell_is_missing_not_an_error() -> None:
+def test_what_a_node_does_not_report_is_missing_not_an_error() -> None:
     bare = node_view({}, name="n1", address="h:1")
     assert (bare.name, bare.uptime_seconds, bare.version, dict(bare.replicas)) == ("n1", None, "", {})
     odd = node_view({"shards": [{}], "uptime_ms": "soon", "name": 5}, name="n1", address="h:1")
@@ -44,7 +44,7 @@ def test_who_is_down_leads_nothing() -> None:
     assert (shard.leader, shard.term) == (None, 3)
 
 
-def test_changes_are_told_once() -> None:
+def test_changes_are_reported_once() -> None:
     start = [down("n1"), down("n2")]
     both = [node("n1", (2, "leader", 2)), node("n2", (2, "follower", 2))]
     lost = [down("n1"), node("n2", (2, "candidate", 3))]

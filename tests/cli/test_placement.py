@@ -97,7 +97,7 @@ def test_the_table_of_operators() -> None:
     assert asked == [("DELETE", "/v1/operators/3000001", b"")]
 
 
-def test_what_blocks_a_drain_is_told() -> None:
+def test_what_blocks_a_drain_is_reported() -> None:
     progress = {
         "node": "n2", "draining": True, "ready": True, "done": True, "leaders": 0, "replicas": 3, "bytes": 1_536,
         "moving": 1, "blocked": [{"shard": 7, "reason": "no node can take its replica: n4: it is down"}],

@@ -67,7 +67,7 @@ def test_hostile_lines_are_refused_never_worse(data: bytes) -> None:
 
 
 @given(st.binary(), st.binary())
-def test_readable_is_printable_and_tells_bytes_apart(one: bytes, other: bytes) -> None:
+def test_readable_is_printable_and_distinguishes_bytes(one: bytes, other: bytes) -> None:
     assert readable(one).isprintable()
     assert (readable(one) == readable(other)) == (one == other)
 

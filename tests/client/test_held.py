@@ -46,7 +46,7 @@ def frame_sizes(node: Node) -> list[int]:
 
 
 @simulated
-async def test_a_shard_has_one_frame_under_way() -> None:
+async def test_a_shard_has_one_frame_in_flight() -> None:
     """What comes meanwhile shares the next one, in its order, and is executed once."""
     cluster = slow_cluster()
     async with client_of(cluster) as kv:

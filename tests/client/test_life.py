@@ -81,7 +81,7 @@ async def test_a_cancelled_put_many_cancels_the_rest() -> None:
 
 
 @simulated
-async def test_closing_ends_what_is_under_way_with_the_right_outcome() -> None:
+async def test_closing_ends_what_is_in_flight_with_the_right_outcome() -> None:
     cluster = Cluster()
     kv = Client([cluster.nodes["n1"].address], connector=MemoryConnector(cluster))
     await kv.open()

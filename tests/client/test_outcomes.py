@@ -74,7 +74,7 @@ def test_a_mutation_whose_answer_was_lost_takes_effect_once(faults: list[Fault])
 
 
 @simulated
-async def test_a_lost_conflict_is_told_as_it_was() -> None:
+async def test_a_lost_conflict_is_reported_as_it_was() -> None:
     """A retry of a failed compare-and-set gets the answer of the first attempt, though the key has changed since."""
     cluster = Cluster()
     async with client_of(cluster) as kv, client_of(cluster, seed=2) as other:
@@ -186,7 +186,7 @@ async def test_late_answers_are_dropped() -> None:
 
 
 @simulated
-async def test_final_refusals_are_told_at_once() -> None:
+async def test_final_refusals_are_reported_at_once() -> None:
     for code, kind in ((Code.FORBIDDEN, Forbidden), (Code.INVALID, Invalid), (Code.TOO_LARGE, TooLarge)):
         cluster = Cluster()
         async with client_of(cluster) as kv:
@@ -224,7 +224,7 @@ async def test_one_bad_operation_does_not_spoil_the_others() -> None:
 
 
 @simulated
-async def test_the_servers_pause_is_kept_and_an_impossible_one_is_told_at_once() -> None:
+async def test_the_servers_pause_is_kept_and_an_impossible_one_is_reported_at_once() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("warm", "up")
@@ -248,7 +248,7 @@ async def test_the_servers_pause_is_kept_and_an_impossible_one_is_told_at_once()
 
 
 @simulated
-async def test_a_first_attempt_that_is_too_old_is_stamped_anew() -> None:
+async def test_a_first_attempt_that_is_too_old_is_restamped() -> None:
     """The client's clock is more than the session window behind, because its process was suspended."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
@@ -281,7 +281,7 @@ async def test_a_retry_that_is_too_old_is_unknown() -> None:
 
 
 @simulated
-async def test_a_refused_first_attempt_may_still_be_stamped_anew() -> None:
+async def test_a_refused_first_attempt_may_still_be_restamped() -> None:
     """Definite refusals before it do not make it a retry of something that may have happened."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
@@ -356,7 +356,7 @@ async def test_a_stamp_ahead_of_the_shard_is_corrected_before_the_caller_hears_o
 
 
 @simulated
-async def test_low_tells_the_shards_what_nobody_waits_for() -> None:
+async def test_low_shows_the_shards_what_nobody_waits_for() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
         for _ in range(3):

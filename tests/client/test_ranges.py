@@ -195,7 +195,7 @@ async def test_a_question_that_was_answered_is_not_taken_for_the_step() -> None:
 
 
 @simulated
-async def test_a_failure_after_the_first_step_is_unknown_and_tells_the_count() -> None:
+async def test_a_failure_after_the_first_step_is_unknown_and_reports_the_count() -> None:
     cluster = Cluster(splits=(b"d",))
     async with client_of(cluster) as kv:
         await kv.put_many((key, "v") for key in KEYS)

@@ -119,7 +119,7 @@ async def test_a_merge_is_followed() -> None:
 
 
 @simulated
-async def test_a_stale_route_told_by_the_entry_is_definite_and_retried() -> None:
+async def test_a_stale_route_reported_by_the_entry_is_definite_and_retried() -> None:
     """The shard split between staging and applying: each operation carries the refusal, without routes."""
     cluster = Cluster()
     async with client_of(cluster) as kv:

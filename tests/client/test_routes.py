@@ -23,7 +23,7 @@ def table(*routes: Route) -> RouteTable:
     return made
 
 
-def test_finds_by_range_and_tells_gaps() -> None:
+def test_finds_by_range_and_reports_gaps() -> None:
     routes = table(route(2, b"", b"g"), route(3, b"m", b""))
     assert [shard.id if (shard := routes.find(key)) else None for key in (b"a", b"g", b"l", b"m", b"zz")] == [
         2,

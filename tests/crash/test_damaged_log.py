@@ -69,7 +69,7 @@ async def _damaged(cluster: ProcessCluster, victim: str) -> dict[bytes, bytes]:
 
 
 @pytest.mark.slow
-async def test_flipped_byte_in_a_log_is_told_and_healed(tmp_path: Path) -> None:
+async def test_flipped_byte_in_a_log_is_reported_and_healed(tmp_path: Path) -> None:
     async with ProcessCluster(tmp_path) as cluster:
         written = await _damaged(cluster, "n2")
         since = cluster["n2"].output_bytes

@@ -132,7 +132,7 @@ def test_the_window_agrees_with_a_set_that_remembers_everything() -> None:
         highest = max(highest, number)
 
 
-def test_a_restarted_sender_counts_anew_and_its_old_datagrams_are_gone() -> None:
+def test_a_restarted_sender_counts_from_scratch_and_its_old_datagrams_are_gone() -> None:
     receiver = seal()
     old = seal(ONE, boots=4)
     kept = [old.wrap(b"old") for _ in range(10)]

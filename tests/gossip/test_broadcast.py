@@ -20,7 +20,7 @@ def told(queue: Broadcasts, bytes_max: int = 10, limit: int = 3) -> str:
     return "".join(bytes(each)[:1].decode() for each in queue.take(bytes_max, limit=limit))
 
 
-def test_least_told_first_then_oldest() -> None:
+def test_least_sent_first_then_oldest() -> None:
     queue = Broadcasts()
     queue.put("1", news("a"))
     queue.put("2", news("b"))
@@ -29,7 +29,7 @@ def test_least_told_first_then_oldest() -> None:
     assert [told(queue) for _ in range(4)] == ["c", "a", "b", "c"]
 
 
-def test_told_no_more_than_the_limit() -> None:
+def test_reported_no_more_than_the_limit() -> None:
     queue = Broadcasts()
     queue.put("1", news("a"))
     assert [told(queue) for _ in range(5)] == ["a", "a", "a", "", ""]
@@ -37,7 +37,7 @@ def test_told_no_more_than_the_limit() -> None:
     assert queue.bytes_waiting == 0
 
 
-def test_newer_news_replaces_older_and_starts_anew() -> None:
+def test_newer_news_replaces_older_and_starts_from_scratch() -> None:
     queue = Broadcasts()
     queue.put("1", news("a"))
     queue.take(10, limit=3)

@@ -58,7 +58,7 @@ async def test_three_find_each_other_and_one_leaves(secrets: tuple[bytes, ...]) 
             assert node.driver.refused() == {}
 
 
-async def test_a_crash_is_suspected_and_then_told() -> None:
+async def test_a_crash_is_suspected_and_then_reported() -> None:
     async with cluster() as (one, two, three):
         await three.stop()
         await until(lambda: one.state("n3") == two.state("n3") == DEAD)
@@ -198,7 +198,7 @@ async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pyte
     await stop_all(*nodes)
 
 
-async def test_two_nodes_of_one_name_that_others_know_are_told_of_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_nodes_of_one_name_that_others_know_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     """Neither speaks to the other; a third one knows both."""
     third = Node("n3")
     one = Node("n1", seeds=[third.address])
@@ -223,7 +223,7 @@ async def test_ipv6_and_names_are_resolved() -> None:
     await stop_all(one, two)
 
 
-async def test_cargo_travels_by_datagrams_and_by_push_pull() -> None:
+async def test_payload_travels_by_datagrams_and_by_push_pull() -> None:
     async with cluster() as nodes:
         nodes[0].parcels.add("told")
         nodes[0].driver.wake()
@@ -265,7 +265,7 @@ async def test_a_large_cluster_hears_of_a_newcomer_by_one_address() -> None:
     await stop_all(*nodes)
 
 
-async def test_a_record_that_is_too_large_to_be_told_is_refused() -> None:
+async def test_a_record_that_is_too_large_to_be_sent_is_refused() -> None:
     with pytest.raises(Invalid):
         Node("n1", labels={f"label{number}": "x" * 60 for number in range(16)})
 
@@ -349,7 +349,7 @@ async def test_what_is_too_long_is_refused_and_not_cut() -> None:
         assert one.driver.refused() == {"malformed": 1, "size": 1}
 
 
-async def test_refusals_are_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_refusals_are_reported_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     async with cluster(1, secrets=(SECRET,)) as (one,):
         foreign = PacketAuthenticator(cluster="d" * 32, node=IDS["n9"], boots=1, secrets=(SECRET,))
         for _ in range(100):
@@ -378,7 +378,7 @@ async def test_numbers_are_shown_as_metrics() -> None:
         assert metrics.gauge("kvstore_gossip_send_errors") == {}
 
 
-async def test_a_handler_that_fails_is_told_of_and_stops_nothing() -> None:
+async def test_a_handler_that_fails_is_logged_and_stops_nothing() -> None:
     loop = asyncio.get_running_loop()
     complaints: list[str] = []
     loop.set_exception_handler(lambda _, context: complaints.append(str(context["exception"])))

@@ -111,7 +111,7 @@ def test_hints_without_sense_keep_the_invariants(told: list[Hint]) -> None:
 
 
 @given(hints)
-def test_two_tables_that_tell_each_other_what_they_hold_come_to_agree(told: list[Hint]) -> None:
+def test_two_tables_that_exchange_their_contents_come_to_agree(told: list[Hint]) -> None:
     """Even where hints have no sense, so that which of them a table drops on the way depends on their order."""
     one, other = HintTable(overrides), HintTable(overrides)
     for number, hint in enumerate(told):

@@ -149,7 +149,7 @@ def test_what_two_halves_decided_is_known_to_all_when_they_meet() -> None:
     world.agree(60.0)
 
 
-def test_a_node_that_joins_is_told_everything_at_once() -> None:
+def test_a_node_that_joins_receives_everything_at_once() -> None:
     world = settled(seed=9, count=5, shards=2_000)
     new = world.add("new")
     before = world.packets()

@@ -56,7 +56,7 @@ def test_a_hint_fits_an_empty_packet() -> None:
     assert HINT_BYTES_MAX <= ROOM
 
 
-def test_an_announcement_is_told_four_times_the_logarithm() -> None:
+def test_an_announcement_is_sent_four_times_the_logarithm() -> None:
     for members, times in ((1, 4), (9, 4), (10, 8), (99, 8), (100, 12)):
         hints = hints_of(1)
         hints.announce([shard()])
@@ -75,7 +75,7 @@ def test_only_differences_are_queued() -> None:
     assert told(hints) == [shard(b"m", id=3, term=2)]
 
 
-def test_a_lost_leadership_is_told_no_more() -> None:
+def test_a_lost_leadership_is_no_longer_sent() -> None:
     hints = hints_of(1)
     hints.announce([shard(b"", b"m"), shard(b"m", id=3)])
     hints.announce([shard(b"m", id=3)])
@@ -91,7 +91,7 @@ def test_another_leaders_news_goes_on_where_this_node_has_lost() -> None:
     assert told(hints) == [shard(term=2, leader=2)]
 
 
-def test_an_old_claim_in_this_nodes_name_is_held_and_not_told() -> None:
+def test_an_old_claim_in_this_nodes_name_is_held_and_not_reported() -> None:
     hints = hints_of(1)
     hints.receive([encode(shard(term=7))], 0.0)
     assert hints.table() == [shard(term=7)]
@@ -124,7 +124,7 @@ def test_news_that_is_overtaken_leaves_the_queue() -> None:
     assert told(hints) == [shard(version=2)]
 
 
-def test_a_change_is_told_once_to_who_listens() -> None:
+def test_a_change_is_reported_once_to_who_listens() -> None:
     heard: list[Sequence[Hint]] = []
     hints = hints_of(1)
     hints.on_change = heard.append
@@ -162,7 +162,7 @@ def texts(queue: HintQueue, bytes_max: int = 10, limit: int = 3) -> str:
     return "".join(bytes(each)[:1].decode() for each in queue.take(bytes_max, limit=limit))
 
 
-def test_least_told_first_then_newest() -> None:
+def test_least_sent_first_then_newest() -> None:
     queue = HintQueue(9)
     queue.put(1, item("a"))
     queue.put(2, item("b"))
@@ -172,7 +172,7 @@ def test_least_told_first_then_newest() -> None:
     assert len(queue) == 0
 
 
-def test_a_full_queue_drops_what_was_told_most() -> None:
+def test_a_full_queue_drops_what_was_sent_most() -> None:
     queue = HintQueue(3)
     for shard_id, text in ((1, "a"), (2, "b"), (3, "c")):
         queue.put(shard_id, item(text))

@@ -41,7 +41,7 @@ def test_an_ack_to_a_probe_does_so_too(waited_for: bool, digest: int, begins: in
     assert len(bodies(core.sent(), Sync)) == begins
 
 
-def test_while_items_are_told_differences_are_expected() -> None:
+def test_while_items_are_sent_differences_are_expected() -> None:
     core = Core(member(1), piggyback=Crate(digest_value=5))
     assert syncs(core, 6) == 1
     core.piggyback.waiting = [Raw(b"\xda" + bytes(5_000))]  # never fits, so it waits for ever

@@ -62,7 +62,7 @@ async def fault_of_close(websocket: aiohttp.ClientWebSocketResponse) -> Fault:
     return Fault(message.data)
 
 
-async def test_members_numbers_and_cargo_go_both_ways() -> None:
+async def test_members_numbers_and_payload_go_both_ways() -> None:
     once = with_settings(push_pull_seconds=60.0)
     one, two = (Node(name, secrets=(b"s" * 32,), settings=once) for name in ("n1", "n2"))
     for node in (one, two):
@@ -128,14 +128,14 @@ async def test_a_probe_of_a_stopped_process_ends_in_time() -> None:
         b"\x91" * 10_000,
     ],
 )
-async def test_what_is_not_a_tale_is_refused_by_name_and_changes_nothing(message: bytes) -> None:
+async def test_what_is_not_an_update_is_refused_by_name_and_changes_nothing(message: bytes) -> None:
     async with serving() as one, dialed(one) as other:
         await other.websocket.send_bytes(message)
         assert await fault_of_close(other.websocket) is Fault.MALFORMED
         assert list(one.states()) == ["n1"]
 
 
-async def test_another_version_and_what_is_not_cargo_are_refused_by_name() -> None:
+async def test_another_version_and_what_is_not_payload_are_refused_by_name() -> None:
     async with serving() as one:
         async with dialed(one) as other:
             await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(FULL_STATE_VERSION + 1, [])))
@@ -207,7 +207,7 @@ async def test_exchanges_at_once_are_bounded_and_keep_no_probe_out(monkeypatch: 
         await two.stop()
 
 
-async def test_nothing_is_told_to_who_has_not_proved_itself() -> None:
+async def test_nothing_is_sent_to_an_unauthenticated_peer() -> None:
     async with serving(secrets=(b"s" * 32,)) as one, aiohttp.ClientSession() as http:
         async with http.ws_connect(f"http://{one.address}{PATHS[Purpose.GOSSIP]}") as websocket:
             hello = PeerHello(cluster=CLUSTER, node=PEER.node, to_node="", name="n2", boot="b", protocol=1)

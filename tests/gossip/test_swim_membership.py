@@ -64,7 +64,7 @@ def test_a_confirmation_may_come_when_the_shorter_time_is_over() -> None:
     assert core.swim.counters.late_ticks == 0, "that was nobody's sleep"
 
 
-def test_a_new_accuser_is_told_on_and_an_old_one_is_not() -> None:
+def test_a_new_accuser_is_forwarded_and_an_old_one_is_not() -> None:
     core = Core(*OTHERS, answered=True)
     core.hear(member(1, 5, SUSPECT), accuser=2)
     core.advance(5.0)
@@ -141,7 +141,7 @@ def test_incarnations_end_somewhere() -> None:
     assert core.swim.counters.refused == {"incarnation used up": 1}
 
 
-def test_a_leave_is_told_and_known_to_be_told() -> None:
+def test_a_leave_is_reported_and_known_to_be_sent() -> None:
     core = Core(*OTHERS)
     assert not core.swim.left_spread()
     core.swim.leave(core.now)
@@ -155,7 +155,7 @@ def test_a_leave_is_told_and_known_to_be_told() -> None:
     assert core.swim.view()[0].member.state is LEFT
 
 
-def test_a_leave_with_nobody_there_is_told_at_once() -> None:
+def test_a_leave_with_nobody_there_is_reported_at_once() -> None:
     core = Core()
     core.swim.leave(core.now)
     assert core.swim.left_spread()
@@ -207,7 +207,7 @@ def test_nodes_do_not_remind_each_other_of_the_forgotten() -> None:
     assert node_id(20) in {each.node for each in core.swim.push_state()}, "this death was seen here"
 
 
-def test_what_a_newcomer_is_told_of_everybody_is_no_news() -> None:
+def test_the_initial_member_list_is_not_broadcast() -> None:
     core = Core()
     core.swim.pull_state(OTHERS, core.now)
     assert core.swim.waiting == 1, "only itself is news"
@@ -215,7 +215,7 @@ def test_what_a_newcomer_is_told_of_everybody_is_no_news() -> None:
     assert core.swim.waiting == 2
 
 
-def test_one_name_for_two_nodes_is_told_once_a_pair() -> None:
+def test_one_name_for_two_nodes_is_reported_once_a_pair() -> None:
     core = Core(member(1), member(2, name="twin"))
     core.hear(member(3, name="twin"))
     core.hear(member(3, 6, name="twin"))
@@ -308,7 +308,7 @@ def test_long_queues_go_out_in_several_full_packets() -> None:
     assert len(set(told)) == 201, "all of it and this node, before anything is repeated too often"
 
 
-def test_cargo_fills_what_is_left_of_a_packet() -> None:
+def test_payload_fills_what_is_left_of_a_packet() -> None:
     crate = Crate(waiting=[msgspec.Raw(b"\xc4\x0a" + bytes(10)) for _ in range(5)])
     core = Core(member(1), piggyback=crate)
     sent = core.advance(0.0)

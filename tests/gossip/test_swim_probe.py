@@ -23,7 +23,7 @@ def target_of(ping: Sent) -> int:
     return int(ping.body.target.hex(), 16)
 
 
-def test_an_ack_ends_the_probe_and_tells_the_round_trip() -> None:
+def test_an_ack_ends_the_probe_and_reports_the_round_trip() -> None:
     core = Core(member(1))
     ping = probed(core)
     core.now += 0.03
@@ -146,7 +146,7 @@ def test_over_a_long_way_the_ping_is_not_repeated_before_its_answer_can_come() -
     assert view.rtt == pytest.approx(0.2)
 
 
-def test_an_ack_to_a_repeated_ping_tells_its_own_round_trip() -> None:
+def test_an_ack_to_a_repeated_ping_reports_its_own_round_trip() -> None:
     core = Core(member(1))
     probed(core)
     (_, second) = bodies(core.advance(0.26), Ping)
@@ -211,7 +211,7 @@ def test_those_gone_are_not_probed(state: int) -> None:
         core.hear(body=core.ack(ping.body), source=2)
 
 
-def test_a_suspect_is_told_by_its_probe() -> None:
+def test_a_suspect_is_notified_by_its_probe() -> None:
     """Lifeguard's buddy system: the suspicion is in the very packet that the suspect has to answer."""
     core = Core(member(1))
     core.hear(member(1, 5, SUSPECT), accuser=2)
@@ -220,7 +220,7 @@ def test_a_suspect_is_told_by_its_probe() -> None:
     assert [(news.node, news.state) for news in ping.news if news.node == raw_id(1)] == [(raw_id(1), SUSPECT)]
 
 
-def test_the_dead_are_told_now_and_then() -> None:
+def test_dead_members_are_notified_periodically() -> None:
     """So that two halves find each other again when the network is whole."""
     core = Core(member(1), member(2), answered=True)
     core.hear(member(1, 5, DEAD), source=2)

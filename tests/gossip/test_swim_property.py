@@ -40,7 +40,7 @@ body_strategy: st.SearchStrategy[Body] = st.one_of(
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(tales, numbers), min_size=1, max_size=12), st.randoms(use_true_random=False))
-def test_any_order_of_tales_ends_in_one_belief(told: list[tuple[Member, int]], rng: random.Random) -> None:
+def test_any_order_of_updates_ends_in_one_belief(told: list[tuple[Member, int]], rng: random.Random) -> None:
     others = [(each, accuser) for each, accuser in told if each.node != node_id(0)]
     again = others + others[:4]
     rng.shuffle(again)

@@ -36,7 +36,7 @@ def core_that_believes(state: MemberState | None, piggyback: Crate | None = None
 @pytest.mark.parametrize(
     ("belief", "told", "incarnation"), list(itertools.product(BELIEFS, MemberState, [4, 5, 6])), ids=str
 )
-def test_a_tale_from_a_packet(belief: MemberState | None, told: MemberState, incarnation: int) -> None:
+def test_an_update_from_a_packet(belief: MemberState | None, told: MemberState, incarnation: int) -> None:
     core = core_that_believes(belief)
     before = core.swim.member(node_id(1))
     core.hear(member(1, incarnation, told), source=2)
@@ -55,7 +55,7 @@ def test_a_tale_from_a_packet(belief: MemberState | None, told: MemberState, inc
 
 
 @pytest.mark.parametrize(("belief", "told"), list(itertools.product(BELIEFS, MemberState)), ids=str)
-def test_a_tale_from_push_pull(belief: MemberState | None, told: MemberState) -> None:
+def test_an_update_from_push_pull(belief: MemberState | None, told: MemberState) -> None:
     core = core_that_believes(belief)
     core.swim.pull_state([member(1, 6, told)], core.now)
     expected = SUSPECT if told is DEAD and belief is not None else told
@@ -63,7 +63,7 @@ def test_a_tale_from_push_pull(belief: MemberState | None, told: MemberState) ->
 
 
 @pytest.mark.parametrize(("told", "incarnation"), list(itertools.product(MemberState, [4, 5, 6])), ids=str)
-def test_a_tale_about_myself_is_refuted(told: MemberState, incarnation: int) -> None:
+def test_an_update_about_myself_is_refuted(told: MemberState, incarnation: int) -> None:
     core = core_that_believes(ALIVE)
     core.hear(member(0, incarnation, told))
     refuted = incarnation == 6 or (incarnation == 5 and told is not ALIVE)
@@ -86,7 +86,7 @@ def test_who_leaves_stays_so(told: MemberState, incarnation: int) -> None:
 
 
 @pytest.mark.parametrize("belief", BELIEFS, ids=str)
-def test_every_ping_is_answered_and_suspects_are_told(belief: MemberState | None) -> None:
+def test_every_ping_is_answered_and_suspects_are_notified(belief: MemberState | None) -> None:
     core = core_that_believes(belief)
     core.hear(member(3), source=2)  # news that waits
     core.sent()
@@ -127,7 +127,7 @@ def test_a_request_is_relayed_for_members(belief: MemberState | None) -> None:
 
 
 @pytest.mark.parametrize("belief", BELIEFS, ids=str)
-def test_members_may_compare_cargo(belief: MemberState | None) -> None:
+def test_members_may_compare_payload(belief: MemberState | None) -> None:
     core = core_that_believes(belief)
     core.hear(body=Sync(raw_id(1), b"parts"), source=1)
     assert core.piggyback.asked_about == ([] if belief is None else [b"parts"])

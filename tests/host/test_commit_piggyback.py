@@ -25,7 +25,7 @@ def sent(world: World) -> int:
 
 
 @simulated
-async def test_puts_in_a_row_tell_each_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_puts_in_a_row_carry_each_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """An append and its answer for each follower and put, and one telling at the end."""
     monkeypatch.setattr("kvstore.host.pacing.STEADY_COMMITS", 1_000)  # a standby would get fewer appends
     async with World(**QUIET) as world:
@@ -68,7 +68,7 @@ async def test_a_stale_read_does_not_wait_for_the_news() -> None:
 
 
 @simulated
-async def test_what_somebody_waits_for_is_told_at_once() -> None:
+async def test_what_somebody_waits_for_is_reported_at_once() -> None:
     """The first entry of a term, and a change of the shard; of a write the followers hear later."""
     async with World(**QUIET) as world:
         leader = await world.leader()

@@ -162,7 +162,7 @@ async def test_a_linearizable_read_wakes_none_but_a_leader_that_is_cut_off() -> 
 
 
 @simulated
-async def test_a_stale_read_tells_its_true_age_and_wakes_only_when_too_old() -> None:
+async def test_a_stale_read_reports_its_true_age_and_wakes_only_when_too_old() -> None:
     async with World() as world:
         leader = await world.leader()
         assert isinstance(await leader.put(b"k", b"v"), Results)

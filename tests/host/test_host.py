@@ -222,7 +222,7 @@ async def test_full_disk_takes_deletes_only() -> None:
 
 
 @simulated
-async def test_stale_read_tells_an_age_that_is_never_too_young() -> None:
+async def test_stale_read_reports_an_age_that_is_never_too_young() -> None:
     async with World() as world:
         loop = asyncio.get_running_loop()
         leader = await world.leader()

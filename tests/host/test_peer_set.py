@@ -74,7 +74,7 @@ def test_a_replica_without_state_has_no_neighbours(neighbours: PeerSet) -> None:
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_any_history_comes_to_the_same_as_counting_anew(seed: int, neighbours: PeerSet) -> None:
+def test_any_history_comes_to_the_same_as_counting_again(seed: int, neighbours: PeerSet) -> None:
     rng = random.Random(seed)
     held: dict[int, State | None] = {}
     told: list[str] = []

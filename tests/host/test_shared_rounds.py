@@ -109,7 +109,7 @@ async def test_who_was_replaced_and_does_not_know_it_answers_nothing() -> None:
 
 
 @simulated
-async def test_a_supporter_that_was_started_anew_is_asked_anew() -> None:
+async def test_a_supporter_that_was_restarted_is_asked_again() -> None:
     async with World() as world:
         leader = await world.leader()
         for node in world.others(leader):

@@ -124,7 +124,7 @@ async def test_replica_added_again_waits_until_the_split_is_flushed() -> None:
 
 
 @simulated
-async def test_removed_child_is_not_born_again_by_the_parents_replay() -> None:
+async def test_removed_child_is_not_recreated_by_the_parents_replay() -> None:
     async with World() as world:
         leader = await filled(world)
         await split_at(leader, b"m", CHILD)

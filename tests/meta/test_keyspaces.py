@@ -91,7 +91,7 @@ def _has(node: SimNode, key: bytes) -> bool:
 
 
 @simulated
-async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_told_again() -> None:
+async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_asked_again() -> None:
     """Between its state and its log, too: two files, which are never written together."""
     seen = set()
     async with World(flush_interval_ms=500) as world:

@@ -59,7 +59,7 @@ def test_what_gossip_says_of_a_node_is_newer_than_its_record() -> None:
     assert row.incarnation == 1_000_000
 
 
-def test_without_gossip_the_record_is_told() -> None:
+def test_without_gossip_the_record_is_reported() -> None:
     (row,) = census(BOUND, [], 100.0)
     assert (row.name, row.node_id, row.address) == ("n1", NODE, "old:1")
     assert (row.labels, row.version) == ({"zone": "old"}, "0.1")
@@ -71,7 +71,7 @@ def test_a_node_that_never_answered_was_not_heard() -> None:
     assert row.heard_age_ms is None
 
 
-def test_two_nodes_of_one_name_are_both_told_in_a_certain_order() -> None:
+def test_two_nodes_of_one_name_are_both_reported_in_a_certain_order() -> None:
     views = [view(ALIVE, node="cd" * 16), view(ALIVE), view(ALIVE, name="a", node="ff" * 16)]
     rows = census(BOUND, views, 100.0)
     assert [(row.name, row.node_id) for row in rows] == [("a", "ff" * 16), ("n1", NODE), ("n1", "cd" * 16)]

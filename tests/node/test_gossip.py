@@ -92,7 +92,7 @@ async def test_a_node_that_joins_hears_of_leaders_without_a_replica() -> None:
         await _leaders_known(cluster)
 
 
-async def test_a_stop_is_told_as_a_leave_and_a_restart_is_a_higher_incarnation() -> None:
+async def test_a_stop_is_reported_as_a_leave_and_a_restart_is_a_higher_incarnation() -> None:
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         await all_alive(cluster)
         await cluster.stop("n3")
@@ -245,7 +245,7 @@ async def test_a_taken_udp_port_refuses_the_start_and_leaves_nothing(tmp_path: P
     await node.stop()
 
 
-async def test_labels_that_cannot_be_told_refuse_the_start(tmp_path: Path) -> None:
+async def test_labels_that_cannot_be_sent_refuse_the_start(tmp_path: Path) -> None:
     port = FreePort.take()
     labels = {f"label-{number}": "x" * 64 for number in range(16)}
     config = NodeConfig(name="n1", data=tmp_path, listen=port.address, map_bytes=TEST_MAP_BYTES, labels=labels)

@@ -88,7 +88,7 @@ async def test_write_during_a_leader_kill_is_forwarded_to_the_next_one() -> None
             assert response.status == 200, await response.text()
 
 
-async def test_stale_reads_come_from_followers_and_tell_their_age() -> None:
+async def test_stale_reads_come_from_followers_and_report_their_age() -> None:
     async with running() as (cluster, http):
         leader = await cluster.leader()
         follower = next(name for name in cluster.nodes if name != leader)
@@ -177,7 +177,7 @@ async def test_metrics_of_a_node_with_traffic() -> None:
 @pytest.mark.parametrize(
     "path", ["/v1/shards", "/v1/members", "/v1/routes", "/v1/operators", "/v1/settings", "/v1/status"]
 )
-async def test_what_a_cluster_tells_is_what_the_openapi_document_says(path: str) -> None:
+async def test_what_a_cluster_reports_is_what_the_openapi_document_says(path: str) -> None:
     async with running() as (cluster, http), cluster.client() as kv:
         await kv.put(b"k", b"v")
         async with http.get(url(cluster, "n1", "/openapi.json")) as response:

@@ -166,7 +166,7 @@ async def test_a_founder_that_is_down_comes_later() -> None:
         await cluster.until(caught_up)
 
 
-async def test_founders_that_were_not_told_are_told_by_the_driver(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_driver_notifies_founders_that_missed_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who created it died behind the record."""
     async with LocalCluster(nodes=3) as cluster:
         await create(cluster, "first")

@@ -106,7 +106,7 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
     await cluster.until(refused)
 
 
-async def test_what_was_decided_about_other_replicas_is_decided_anew(
+async def test_what_was_decided_about_other_replicas_is_decided_again(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There was one too many, so this one could just go. Somebody has taken another one off since: two would be

@@ -90,7 +90,7 @@ async def test_without_a_quorum_nobody_is_ready_and_nothing_hangs() -> None:
         assert (code, outcome) == ("UNAVAILABLE", "failed")
 
 
-async def test_stopped_replica_is_told_and_its_node_still_answers_for_the_shard(
+async def test_stopped_replica_is_reported_and_its_node_still_answers_for_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A failed assertion while applying: the node stays, its other shard too, and the others take over."""

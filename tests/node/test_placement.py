@@ -188,7 +188,7 @@ async def test_the_driver_dies_in_the_middle_of_a_drain(cluster: LocalCluster) -
         assert await kv.get(b"k") == b"v"
 
 
-async def test_the_next_driver_tells_what_operators_there_were(cluster: LocalCluster) -> None:
+async def test_the_next_driver_reports_what_operators_there_were(cluster: LocalCluster) -> None:
     """With reason, steps and history, though its node is dead."""
     await cluster.add("n4")
     await all_members(cluster)

@@ -214,7 +214,7 @@ async def test_batch_by_rest_across_shards_is_committed() -> None:
                 assert answer != done
 
 
-async def test_a_key_group_that_has_outgrown_a_shard_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_key_group_that_has_outgrown_a_shard_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """With its name and size, by the leader, also after a restart."""
     bytes_min = 100_000
     monkeypatch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", bytes_min)
@@ -236,7 +236,7 @@ async def test_a_key_group_that_has_outgrown_a_shard_is_told(monkeypatch: pytest
         assert again["name"] == "{order-17}"
 
 
-async def test_a_large_key_group_beside_other_keys_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_large_key_group_beside_other_keys_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where `split_bytes` is so high that they are not cut off; until the group has gone."""
     monkeypatch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", 100_000)
     monkeypatch.setattr(large_groups, "LOOK_SECONDS", 0.05)

@@ -68,7 +68,7 @@ async def test_a_busy_end_of_the_keys_is_cut_in_its_own_middle() -> None:
         assert f"k{BUSY + 2:04d}".encode() < cut < f"k{KEYS - 3:04d}".encode()
 
 
-async def test_one_hot_key_is_told_and_not_split() -> None:
+async def test_one_hot_key_is_reported_and_not_split() -> None:
     async with running() as (cluster, _), cluster.client() as client:
         for number in range(KEYS):
             await client.put(f"k{number:04d}", b"v" * 100)

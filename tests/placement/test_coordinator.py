@@ -232,7 +232,7 @@ async def test_a_record_says_where_a_node_is_until_gossip_has_heard_of_it(monkey
     assert world.addresses[C].address == "record-c:1"
 
 
-async def test_removals_are_told_where_the_records_are_led(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_removals_are_reported_where_the_records_are_led(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeGossip(a=ALIVE, b=ALIVE, c=DEAD, d=LEFT), meta=descriptor_of(1, "a"))
     world.bind("a", removed="bcde")  # gossip has never heard of e
     async with world.running():
@@ -243,7 +243,7 @@ async def test_removals_are_told_where_the_records_are_led(monkeypatch: pytest.M
     assert world.gossip.declared == [B, C]
 
 
-async def test_the_office_hears_of_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_placement_service_hears_of_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Led here or not: it must know when to close."""
     world = World(monkeypatch, FakeGossip(a=ALIVE), meta=descriptor_of(1, "a"))
     async with world.running():

@@ -233,7 +233,7 @@ async def test_a_drain_shows_how_far_it_is(offices: list[Office]) -> None:
     assert all(shard.leader != "a" for shard in placement_service.leaders.shards.values())
 
 
-async def test_a_drain_tells_how_long_it_takes(offices: list[Office]) -> None:
+async def test_a_drain_reports_how_long_it_takes(offices: list[Office]) -> None:
     placement_service = office_of(offices, ["bca"] * 40, "abcd")
     placement_service.desired = DesiredState(draining={"a": "a"}, thresholds=Thresholds(rebalance=False))
     await placement_service.second()
@@ -372,7 +372,7 @@ async def test_a_refusal_that_comes_when_the_shard_is_over_harms_nobody(offices:
     assert row["state"] == "cancelled"
 
 
-async def test_a_broken_invariant_is_told_and_not_only_logged(offices: list[Office]) -> None:
+async def test_a_broken_invariant_is_reported_and_not_only_logged(offices: list[Office]) -> None:
     placement_service = office_of(offices, ["ab"], "abc")
     placement_service.leaders.refuse = AssertionError("impossible")  # type: ignore[assignment]
     await placement_service.second()

@@ -293,7 +293,7 @@ def test_the_driver_dies_in_the_middle_again_and_again(seed: int) -> None:
 
 @pytest.mark.parametrize("spare", [0, 1])
 @simulated
-async def test_a_replica_that_was_stopped_alone_is_made_anew(spare: int) -> None:
+async def test_a_replica_that_was_stopped_alone_is_rebuilt(spare: int) -> None:
     """Its node goes on. On another one, if there is one that has none of the shard; else in its old place."""
     async with World(nodes=3, spare=spare, more=1) as world, running(world) as cluster:
         leader = await world.leader()

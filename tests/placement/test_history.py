@@ -48,7 +48,7 @@ def describe(one: Operator) -> dict[str, Any]:
     return head | {"age_seconds": 1.5, "history": events}
 
 
-async def test_the_next_driver_tells_of_its_predecessors_operators() -> None:
+async def test_the_next_driver_reports_its_predecessors_operators() -> None:
     leaders = Leaders("abc", "bca")
     first = Office(leaders, "abcd")
     first.driver = PlacementDriver(leaders, now=first.now, history=read(leaders.records, 1_000_000))
@@ -69,7 +69,7 @@ async def test_the_next_driver_tells_of_its_predecessors_operators() -> None:
     await second.close()
 
 
-def test_what_was_under_way_is_told_as_abandoned() -> None:
+def test_what_was_in_progress_is_reported_as_abandoned() -> None:
     book = read({})
     book.note(operator(7))
     writes, states = book.pending_writes(describe)

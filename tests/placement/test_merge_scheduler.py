@@ -92,7 +92,7 @@ def test_what_is_left_as_it_is(why: str, fields: dict[str, object]) -> None:
     assert not plans(view, merge), why
 
 
-def test_what_was_reshaped_lately_is_left_as_it_is() -> None:
+def test_what_was_split_or_merged_lately_is_left_as_it_is() -> None:
     view = neighbours(picture("abc", rules=RULES), "abc", "abc")
     one(view, 2, version=2)
     assert not plans(view, merge)

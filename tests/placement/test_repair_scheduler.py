@@ -179,7 +179,7 @@ def test_drain(nodes: dict[str, Any], voters: str, expected: list[str]) -> None:
     assert list(map(told, plans(view, drain))) == expected
 
 
-def test_drain_tells_how_far_it_is_and_what_blocks_it() -> None:
+def test_drain_reports_how_far_it_is_and_what_blocks_it() -> None:
     view = with_shards(picture("abc", draining="c"), "abc", "cab", data_bytes=10)
     state = drain_state(view, "c")
     assert (state.leaders, state.replicas, state.data_bytes, state.moving, state.done) == (1, 2, 20, 0, False)

@@ -147,7 +147,7 @@ def test_who_is_named_and_when() -> None:
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_a_replica_that_nobody_tells_asks_and_goes(stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_that_missed_its_removal_asks_and_is_deleted(stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     _asks_and_goes(monkeypatch, stopped=stopped)
 
 

@@ -19,7 +19,7 @@ def reporter(node: SimNode) -> Reporter:
 
 
 @simulated
-async def test_a_leader_tells_of_its_shards_once_and_then_what_is_new() -> None:
+async def test_a_leader_reports_its_shards_once_and_then_what_is_new() -> None:
     async with World() as world:
         leader = await world.leader()
         await world.until(lambda: leader.replica.leads is not None)
@@ -37,7 +37,7 @@ async def test_a_leader_tells_of_its_shards_once_and_then_what_is_new() -> None:
 
 
 @simulated
-async def test_a_leadership_that_is_gone_is_told() -> None:
+async def test_a_leadership_that_is_gone_is_reported() -> None:
     async with World() as world:
         leader = await world.leader()
         await world.until(lambda: leader.replica.leads is not None)
@@ -52,7 +52,7 @@ async def test_a_leadership_that_is_gone_is_told() -> None:
 
 
 @simulated
-async def test_members_that_do_not_answer_are_told_until_they_do() -> None:
+async def test_members_that_do_not_answer_are_reported_until_they_do() -> None:
     async with World() as world:
         leader = await world.leader()
         await world.until(lambda: leader.replica.leads is not None)
@@ -73,7 +73,7 @@ async def test_members_that_do_not_answer_are_told_until_they_do() -> None:
 
 
 @simulated
-async def test_replicas_without_a_leader_are_told_by_their_nodes() -> None:
+async def test_replicas_without_a_leader_are_reported_by_their_nodes() -> None:
     async with World() as world:
         leader = await world.leader()
         last = world.others(leader)[0]

@@ -39,7 +39,7 @@ def test_a_repeated_append_waits_for_the_first_write() -> None:
     assert len(replica.finish_writes(1)) == 1
 
 
-def test_an_answer_with_nothing_under_way_needs_no_ack() -> None:
+def test_an_answer_with_nothing_in_flight_needs_no_ack() -> None:
     replica = _slow(terms=[1])
     (reply,) = replica.append([], index=1, log_term=1)
     assert not reply.reject
@@ -47,7 +47,7 @@ def test_an_answer_with_nothing_under_way_needs_no_ack() -> None:
     assert replica.readys[-1].after_append == []
 
 
-def test_a_vote_is_told_when_durable() -> None:
+def test_a_vote_is_sent_when_durable() -> None:
     replica = _slow(terms=[1])
     assert replica.step(MessageType.VOTE, term=2, index=1, log_term=1) == []
     (reply,) = replica.finish_writes()
@@ -212,7 +212,7 @@ def test_a_ready_is_not_changed_afterwards() -> None:
     assert sum(len(ready.committed) for ready in leader.readys) == 3
 
 
-def test_several_readys_may_be_under_way() -> None:
+def test_several_readys_may_be_in_flight() -> None:
     leader = _slow(voters=(1,))
     leader.slow_disk = False
     leader.lead_with_commit()
@@ -252,7 +252,7 @@ def test_a_snapshot_counts_when_it_is_installed() -> None:
     assert [entry.index for entry in replica.committed] == [11]
 
 
-def test_a_newer_snapshot_takes_the_place_of_one_under_way() -> None:
+def test_a_newer_snapshot_takes_the_place_of_one_in_flight() -> None:
     replica = _slow(terms=[1])
     replica.step(MessageType.SNAPSHOT, term=2, snapshot=META)
     newer = SnapshotMeta(20, 2, ConfState(voters=(1, 2, 3)))

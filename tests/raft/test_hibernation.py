@@ -122,7 +122,7 @@ def test_a_heartbeat_ends_the_round() -> None:
     assert leader.node.asleep
 
 
-def test_sleep_tells_the_commit_index() -> None:
+def test_sleep_reports_the_commit_index() -> None:
     """Else the message that tells it would follow, and wake the peers again."""
     leader = _sleepy()
     leader.node.propose(b"x")

@@ -35,7 +35,7 @@ def test_it_waits_until_it_is_asked_for() -> None:
     assert leader.drain() == []
 
 
-def test_who_does_not_have_the_entry_is_told_later() -> None:
+def test_a_follower_without_the_entry_is_notified_later() -> None:
     """Its append is under way. It is told once it has it."""
     leader, _ = _committed()
     leader.node.tell_commit()
@@ -44,7 +44,7 @@ def test_who_does_not_have_the_entry_is_told_later() -> None:
     assert leader.acknowledge(3) == []
 
 
-def test_the_next_append_tells_it() -> None:
+def test_the_next_append_carries_it() -> None:
     leader, _ = _committed()
     leader.acknowledge(3)
     commit = leader.node.commit
@@ -54,7 +54,7 @@ def test_the_next_append_tells_it() -> None:
     assert leader.drain() == []
 
 
-def test_a_heartbeat_tells_it() -> None:
+def test_a_heartbeat_carries_it() -> None:
     leader, _ = _committed()
     commit = leader.node.commit
     assert [one.commit for one in only(leader.tick(), MessageType.HEARTBEAT) if one.to_id == 2] == [commit]
@@ -76,7 +76,7 @@ def test_it_goes_before_the_read_index_that_rests_on_it() -> None:
     assert (to_asker[0].commit, to_asker[1].index) == (commit, commit)
 
 
-def test_a_follower_has_nothing_to_tell() -> None:
+def test_a_follower_has_no_commit_to_broadcast() -> None:
     replica = Lone(late_commits=True)
     replica.node.tell_commit()
     assert replica.drain() == []

@@ -60,7 +60,7 @@ def test_the_leader_s_own_entries_pass_in_any_case() -> None:
     leader.node.propose_conf_change(ConfChange((ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),)))
 
 
-def test_a_new_term_counts_anew() -> None:
+def test_a_new_term_counts_from_scratch() -> None:
     leader = Lone(uncommitted_bytes_max=10, check_quorum=False)
     leader.lead_with_commit()
     leader.node.propose(b"x" * 10)

@@ -201,7 +201,7 @@ def test_a_vote_needs_an_up_to_date_log(terms: list[int], index: int, log_term: 
     assert reply.reject == (not granted)
 
 
-def test_a_candidate_tells_its_last_entry() -> None:
+def test_a_candidate_reports_its_last_entry() -> None:
     """5.4.1: the request includes information about the candidate's log."""
     replica = Lone(terms=[1, 2, 2])
     sent = replica.become_candidate()

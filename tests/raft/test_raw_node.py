@@ -262,7 +262,7 @@ def test_forgetting_a_leader() -> None:
     assert leader.node.leader_id == 1
 
 
-def test_role_changes_are_told_once() -> None:
+def test_role_changes_are_reported_once() -> None:
     replica = Lone(terms=[1])
     replica.readys.clear()
     replica.step(MessageType.HEARTBEAT, context=bytes(8))

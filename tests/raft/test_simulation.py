@@ -121,7 +121,7 @@ def replay(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
 
 
-def test_a_failing_seed_tells_how_to_replay_it() -> None:
+def test_a_failing_seed_reports_how_to_replay_it() -> None:
     found = replay("--seeds", "1..25", "--jobs", "1", "--profile", "elections", "--mutation", "two-votes")
     assert found.returncode == EXIT_SAFETY
     line = next(line for line in found.stdout.splitlines() if line.startswith("replay: "))
@@ -133,7 +133,7 @@ def test_a_failing_seed_tells_how_to_replay_it() -> None:
     assert "VOTE_REPLY" in again.stdout  # the conversation is there
 
 
-def test_no_progress_is_told_from_a_broken_promise() -> None:
+def test_no_progress_is_distinguished_from_a_broken_promise() -> None:
     """A group that never campaigns is safe, and useless."""
     mutation = MUTATIONS["refusal-tells-nothing"]
     edit = type(mutation.edits[0])("raft.election:maybe_campaign", "if core.role == Role.LEADER", "if True")

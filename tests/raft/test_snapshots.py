@@ -63,7 +63,7 @@ def test_a_silent_peer_gets_no_snapshot() -> None:
     assert message.type == MessageType.SNAPSHOT
 
 
-def test_a_refusal_does_not_disturb_a_snapshot_under_way() -> None:
+def test_a_refusal_does_not_disturb_a_snapshot_in_flight() -> None:
     leader = _lagging()
     _refuse(leader)
     assert _refuse(leader) == []

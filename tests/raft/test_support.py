@@ -24,13 +24,13 @@ def follower(support: Support, **settings: object) -> tuple[Lone, int]:
     return lone, reply.support
 
 
-def test_all_replicas_of_a_node_tell_one_epoch() -> None:
+def test_all_replicas_of_a_node_report_one_epoch() -> None:
     support = Support(random.Random(1))
     (_, first), (_, second) = follower(support), follower(support)
     assert first == second == support.epoch > 0
 
 
-def test_who_is_not_asked_does_not_tell() -> None:
+def test_who_is_not_asked_does_not_report() -> None:
     lone, _ = follower(Support(random.Random(1)))
     (reply,) = lone.step(MessageType.HEARTBEAT, context=encode_round(2))
     assert not reply.support
@@ -92,7 +92,7 @@ def test_a_leader_learns_it_with_a_round_of_reads_and_needs_no_other_one() -> No
     assert lone.node.has_support(2, 7, term=lone.node.term)
 
 
-def test_another_epoch_is_none_and_is_asked_for_anew() -> None:
+def test_another_epoch_is_none_and_is_asked_for_again() -> None:
     lone = leader()
     lone.acknowledge(2)
     ask(lone)

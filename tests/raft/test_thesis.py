@@ -413,7 +413,7 @@ def test_a_majority_of_followers_commits_without_it() -> None:
 
 
 @pytest.mark.parametrize("term", [1, 2, 3])
-def test_a_refusal_tells_what_is_committed(term: int) -> None:
+def test_a_refusal_reports_what_is_committed(term: int) -> None:
     """Of whatever term it is: that an entry is committed is true in all of them. Only if we have that very entry."""
     replica = Lone(terms=[1, 1, 1], term=2)
     replica.node.campaign()

@@ -53,7 +53,7 @@ def test_the_time_is_that_of_most(own: int, others: list[int], expected: int) ->
     assert time.wall_ms() - WALL == expected
 
 
-def test_it_goes_on_while_nobody_tells() -> None:
+def test_it_goes_on_while_nobody_reports() -> None:
     clock = ClockAt(WALL + HOUR)
     time = ClusterTime(clock)
     time.on_peer_clock("a", WALL)
@@ -62,7 +62,7 @@ def test_it_goes_on_while_nobody_tells() -> None:
     assert time.wall_ms() == WALL + 10_000
 
 
-def test_who_does_not_tell_does_not_count() -> None:
+def test_who_does_not_report_does_not_count() -> None:
     time = ClusterTime(ClockAt(WALL))
     time.on_peer_clock("old", WALL - HOUR)
     time.on_peer_clock("old", 0)

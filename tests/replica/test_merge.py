@@ -334,7 +334,7 @@ async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.Mon
 
 
 @simulated
-async def test_a_source_that_knows_too_little_is_told_by_its_target(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_source_that_knows_too_little_is_informed_by_its_target(monkeypatch: pytest.MonkeyPatch) -> None:
     """It holds the PrepareMerge, and hears from its own group no more."""
     async with World() as world:
         leader, mergers = await halves(world)

@@ -96,7 +96,7 @@ async def test_a_frozen_shard_that_fell_asleep_is_taken_in() -> None:
 
 
 @simulated
-async def test_a_backup_that_waits_at_a_frozen_shard_is_told_where_its_keys_are() -> None:
+async def test_a_backup_that_waits_at_a_frozen_shard_learns_where_its_keys_are() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)

@@ -77,7 +77,7 @@ def test_served_once_the_index_is_applied() -> None:
     assert bench.served(9) == []
 
 
-def test_rounds_under_way_are_bounded_and_shared() -> None:
+def test_rounds_in_flight_are_bounded_and_shared() -> None:
     bench = Bench()
     requests = []
     for _ in range(ROUNDS_MAX + 3):

@@ -47,7 +47,7 @@ def read_request(
 @pytest.mark.parametrize(
     ("proposed", "code", "definite"), [(False, Code.UNAVAILABLE, True), (True, Code.TIMEOUT, False)]
 )
-def test_deadline_of_a_write_tells_whether_it_may_have_happened(proposed: bool, code: Code, definite: bool) -> None:
+def test_deadline_of_a_write_reports_whether_it_may_have_happened(proposed: bool, code: Code, definite: bool) -> None:
     answers: list[Answer] = []
     request = write_request(answers)
     request.proposed = proposed
@@ -133,7 +133,7 @@ def test_released_write_holds_no_values() -> None:
     assert request.write.operations == []
 
 
-def test_thousands_that_are_over_at_once_are_told_by_and_by() -> None:
+def test_thousands_that_are_over_at_once_are_reported_by_and_by() -> None:
     """After a pause of the node's disk, say: to tell all of them would be the next pause."""
     wheel = Deadlines.starting(0)
     answers: list[Answer] = []

@@ -81,7 +81,7 @@ def test_the_parts_of_a_write_add_up(
     assert metrics.slow_requests == 2
 
 
-def test_a_quick_one_is_not_told_and_zero_turns_it_off(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_quick_one_is_not_reported_and_zero_turns_it_off(caplog: pytest.LogCaptureFixture) -> None:
     metrics = Metrics(node="n1", process=False)
     SlowLog(1_000, ClockAt(1_999), metrics).on_write(2, entry(staged=1_000, proposed=1_100, durable=0))
     SlowLog(0, ClockAt(10**9), metrics).on_write(2, entry(staged=1_000, proposed=1_100, durable=0))
@@ -142,7 +142,7 @@ def hold_up(cluster: LocalCluster, *names: str, wait: Callable[[], object]) -> N
         writer._commit = slowly
 
 
-async def test_a_real_cluster_tells_slow_disks_from_slow_peers(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_real_cluster_distinguishes_slow_disks_from_slow_peers(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     async with LocalCluster(nodes=3, slow_request_ms=80) as cluster, cluster.client() as kv:
         await kv.put(b"k", b"0")
@@ -170,7 +170,9 @@ async def test_a_real_cluster_tells_slow_disks_from_slow_peers(caplog: pytest.Lo
         assert cluster.nodes[leader].metrics.slow_requests >= 1
 
 
-async def test_writes_that_nobody_answers_are_told_with_what_they_wait_for(caplog: pytest.LogCaptureFixture) -> None:
+async def test_writes_that_nobody_answers_are_reported_with_what_they_wait_for(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with LocalCluster(nodes=3, slow_request_ms=80) as cluster, cluster.client(timeout=0.5) as kv:
         await kv.put(b"k", b"0")
         leader = await cluster.leader()

@@ -259,7 +259,7 @@ async def test_a_range_is_sent_only_in_the_epoch_in_which_it_was_cut() -> None:
     ],
     ids=str,
 )
-def test_what_another_try_would_not_change_is_told_at_once(outcome: Refused, kind: type[KVError]) -> None:
+def test_what_another_try_would_not_change_is_reported_at_once(outcome: Refused, kind: type[KVError]) -> None:
     @simulated
     async def body() -> None:
         script = Script(outcome, OK)

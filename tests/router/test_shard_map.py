@@ -370,7 +370,7 @@ def test_versions_of_two_nodes_or_starts_are_not_taken_for_each_other() -> None:
         assert place.map.routing(strange).whole
 
 
-def test_only_what_has_changed_is_told_to_who_knows_the_rest() -> None:
+def test_only_what_has_changed_is_reported_to_who_knows_the_rest() -> None:
     place = Place()
     place.hear(*even_shards(100))
     seen = place.map.routing()

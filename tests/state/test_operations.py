@@ -41,7 +41,7 @@ def test_a_put_counts_revision_and_version() -> None:
     assert machine.state.revision == 3
 
 
-def test_a_deleted_key_begins_anew() -> None:
+def test_a_deleted_key_begins_from_scratch() -> None:
     machine = Machine()
     assert machine.plain(Put(0, b"a", b"1"), Delete(0, b"a"), Put(0, b"a", b"2")) == [1, 2, 3]
     assert machine.state.get(b"a") == Found(b"2", mod_revision=3, create_revision=3, version=1)

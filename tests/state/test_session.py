@@ -51,7 +51,7 @@ def test_answers_that_came_in_order_are_not_sorted() -> None:
         assert copy.oldest() == (2_000, NO_SEQ)
 
 
-def test_bytes_do_not_tell_the_order_of_arrival() -> None:
+def test_bytes_do_not_reveal_the_order_of_arrival() -> None:
     answers = {5: Answer(10, 1), 3: Answer(10, Mismatch(0, None)), 4: Answer(7, 0)}
     blobs = set()
     for order in ([3, 4, 5], [5, 4, 3], [4, 5, 3]):

@@ -301,7 +301,7 @@ def _check_replay(ground: Ground) -> None:
 
 @pytest.mark.parametrize("start", [b"", b"a"])
 @pytest.mark.parametrize("done", [False, True])
-def test_the_left_half_tells_what_became_of_a_delete_range(start: bytes, done: bool) -> None:
+def test_the_left_half_reports_what_became_of_a_delete_range(start: bytes, done: bool) -> None:
     """Goal: a range without keys, under the number of an earlier attempt, asks and changes nothing; and if that attempt
     had not been executed, it never will be. The client relies on both (DeleteSpan)."""
     machine = Machine()

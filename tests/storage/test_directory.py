@@ -143,7 +143,7 @@ async def test_a_directory_without_its_format_is_lost(tmp_path: Path) -> None:
     assert isinstance(refusal(tmp_path), DirectoryLost)
 
 
-async def test_an_environment_of_another_directory_is_told(tmp_path: Path) -> None:
+async def test_an_environment_of_another_directory_is_reported(tmp_path: Path) -> None:
     await with_identity(tmp_path / "a")
     await with_identity(tmp_path / "b")
     shutil.rmtree(tmp_path / "a" / "state")
@@ -154,7 +154,7 @@ async def test_an_environment_of_another_directory_is_told(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("leftover", [("log",), ("log", "state"), ("log", "state", "FORMAT.new")])
-def test_a_creation_that_was_cut_off_is_begun_anew(tmp_path: Path, leftover: tuple[str, ...]) -> None:
+def test_a_creation_that_was_cut_off_is_begun_again(tmp_path: Path, leftover: tuple[str, ...]) -> None:
     made(tmp_path)
     for name in ("FORMAT", "log", "state"):
         if name not in leftover:

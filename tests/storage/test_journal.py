@@ -60,7 +60,7 @@ def new_journal(files: MemoryFiles, epoch: int = 1, blocks: int = 8) -> Journal:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_crashes_lose_nothing_that_was_told(seed: int) -> None:
+def test_crashes_lose_nothing_that_was_acknowledged(seed: int) -> None:
     rng = random.Random(seed)
     files = MemoryFiles()
     number = 0

@@ -219,7 +219,7 @@ async def test_a_full_queue_drops_and_says_so(world: World) -> None:
 
 
 @pytest.mark.parametrize("victim", IDS)
-async def test_a_killed_process_is_evidence_for_all_and_its_new_boot_is_told(world: World, victim: str) -> None:
+async def test_a_killed_process_is_evidence_for_all_and_its_new_boot_is_reported(world: World, victim: str) -> None:
     await world.start_all()
     others = [name for name in IDS if name != victim]
     before = {name: len(world.handler(name).events) for name in others}
@@ -277,7 +277,7 @@ async def test_a_node_that_the_other_one_does_not_know_connects_all_the_same(
     await world.start("n3")
 
 
-async def test_a_snapshot_arrives_and_a_refusal_is_told(world: World) -> None:
+async def test_a_snapshot_arrives_and_a_refusal_is_reported(world: World) -> None:
     await world.start_all()
     chunks = [os.urandom(1_000) for _ in range(30)]
 

@@ -13,7 +13,7 @@ MESSAGE = b"x" * 100_000
 COUNT = 300  # 30 MB: more than any socket buffer takes
 
 
-async def test_a_full_socket_is_told_and_waited_for() -> None:
+async def test_a_full_socket_is_reported_and_waited_for() -> None:
     reading = asyncio.Event()
     full = 0
 

@@ -81,7 +81,7 @@ async def test_a_name_that_is_not_to_be_had_is_no_evidence() -> None:
     assert await probe("no-such-host.invalid:7001", seconds_max=5) is Reach.UNKNOWN
 
 
-def test_meeting_oneself_is_told_from_meeting_a_peer() -> None:
+def test_meeting_oneself_is_distinguished_from_meeting_a_peer() -> None:
     with socket.socket() as one:
         one.bind(("127.0.0.1", 0))
         one.connect(one.getsockname())

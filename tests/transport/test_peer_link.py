@@ -78,7 +78,7 @@ async def test_both_framings_keep_order_through_a_full_socket(kind: type) -> Non
         await stop_all(one, two)
 
 
-async def test_each_side_tells_its_clock(pair: tuple[Node, Node]) -> None:
+async def test_each_side_reports_its_clock(pair: tuple[Node, Node]) -> None:
     one, two = pair
     assert one.handler.clocks == {two.node: 2}
     assert two.handler.clocks == {one.node: 1}
@@ -212,7 +212,7 @@ async def test_nothing_of_a_replaced_connection_is_delivered(listener: Node) -> 
     assert not listener.handler.indexes(IDS["n1"])
 
 
-async def test_strangers_are_limited_but_known_nodes_may_come_anew() -> None:
+async def test_strangers_are_limited_but_known_nodes_may_come_again() -> None:
     node = Node("n3", settings=replace(FAST, peers_max=1))
     await node.start()
     async with raw(node, "n1", "first"):

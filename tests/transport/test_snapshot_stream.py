@@ -255,7 +255,7 @@ async def test_a_busy_receiver_refuses_another_sender_after_a_while() -> None:
 
 
 @pytest.mark.parametrize("closing", ["sender", "receiver"])
-async def test_closing_either_end_under_way_is_clean(pair: tuple[Node, Node], closing: str) -> None:
+async def test_closing_either_end_in_flight_is_clean(pair: tuple[Node, Node], closing: str) -> None:
     one, two = pair
     two.handler.gate.clear()
     sending = asyncio.ensure_future(one.transport.send_snapshot(two.node, HEADER, Source(9)))
@@ -271,7 +271,7 @@ async def test_an_unknown_address_is_a_connection_error(pair: tuple[Node, Node])
         await pair[0].transport.send_snapshot("9" * 32, HEADER, Source(1))
 
 
-async def test_a_connection_anew_waits_until_the_old_handler_has_ended(proxied: Proxied) -> None:
+async def test_a_new_connection_waits_until_the_old_handler_has_ended(proxied: Proxied) -> None:
     """The sender's end breaks unnoticed by the receiver (a stalled network): no two handlers for one snapshot."""
     one, two, proxy = proxied
     two.handler.gate.clear()

@@ -235,7 +235,7 @@ async def test_dones_come_in_order_and_a_barrier_waits_for_all(backend: Backend)
     assert order == ["a", "barrier", "b"]
 
 
-async def test_what_is_told_durable_survives_a_crash(backend: Backend) -> None:
+async def test_what_is_reported_durable_survives_a_crash(backend: Backend) -> None:
     store = backend.log()
     told = 0
 
