@@ -20,7 +20,7 @@ class TokenBucket:
 
     def set_rate(self, rate: float, *, burst: float) -> None:
         """Change the rate. Existing reservations are unaffected."""
-        assert rate > 0
+        assert rate >= 0
         assert burst >= 0
         self._rate = rate
         self._burst = burst
@@ -38,6 +38,7 @@ class TokenBucket:
 
         Invariant: in any interval, at most the tokens gained and `burst` pass, plus the largest single amount.
         """
+        assert self._rate > 0, "a debt would never be repaid"
         self.level = self.refill(now) - amount
         return max(0.0, -self.level / self._rate * self._period)
 
