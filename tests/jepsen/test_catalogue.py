@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from jepsen.bugs.hints import DOCS
 from jepsen.commands import jepsen
 from jepsen.faults import catalogue, network
 from jepsen.real import nemeses
@@ -21,7 +21,7 @@ def test_help_describes_exactly_the_implemented_faults(command: str, implemented
 
 
 def test_the_manual_names_every_fault() -> None:
-    page = DOCS.read_text()
+    page = (Path(__file__).parents[2] / "docs" / "fault-testing.md").read_text()
     assert [name for name in catalogue.CATALOGUE if f"`{name}`" not in page] == []
 
 
