@@ -152,14 +152,14 @@ async def has_three(running: LocalCluster, without: str) -> bool:
 
 
 @contextmanager
-def recording_server(content: Any = None) -> Iterator[tuple[str, list[tuple[str, str, bytes]]]]:
-    """Answers everything with `content`, or {}, and keeps what it was asked: method, path, body."""
+def recording_server(content: Any = None, *, under: str = "/") -> Iterator[tuple[str, list[tuple[str, str, bytes]]]]:
+    """Answers paths that start with `under` with `content` or {}, and others with []. Records (method, path, body)."""
     asked: list[tuple[str, str, bytes]] = []
-    body = json.dumps(content or {}).encode()
 
     class Handler(BaseHTTPRequestHandler):
         def answer(self) -> None:
             asked.append((self.command, self.path, self.rfile.read(int(self.headers.get("Content-Length", 0)))))
+            body = json.dumps((content or {}) if self.path.startswith(under) else []).encode()
             self.send_response(200)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
