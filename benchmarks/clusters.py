@@ -15,10 +15,12 @@ from benchmarks.load import VALUE, Sample, closed_loop, key_of, native_call, sca
 from benchmarks.run import Run
 from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
+from kvstore.meta.settings import Thresholds
 from kvstore.testing.process_cluster import ProcessCluster
 
 FIXED_SHARDS = {"rebalance": False, "split_load": 1_000_000_000, "split_bytes": 4096 << 20}
-TIMEOUT_SECONDS = 60.0
+FAST_MOVES = {"receiving_max": 16, "sending_max": 16, "transfers_max": 64, "rest_seconds": 1}  # during setup only
+TIMEOUT_SECONDS = 90.0
 POLL_SECONDS = 0.2  # polling costs the nodes time that the measurement would be charged for
 META_SHARD = 1
 
@@ -108,10 +110,11 @@ async def split(cluster: ProcessCluster, keys: Sequence[bytes]) -> None:
 async def spread(cluster: ProcessCluster, count: int, keys: int) -> None:
     """Divide `keys` keys into equal shards, and balance them over the nodes."""
     await split(cluster, [key_of(keys * number // count) for number in range(1, count)])
-    await configure(cluster, rebalance=True, receiving_max=16, sending_max=16, transfers_max=64, rest_seconds=1)
+    await configure(cluster, rebalance=True, **FAST_MOVES)
     await wait_for(partial(balanced, cluster))
-    await configure(cluster, rebalance=False, receiving_max=2, sending_max=2, transfers_max=8, rest_seconds=30)
+    await configure(cluster, rebalance=False)
     await wait_for(partial(shards, cluster))
+    await configure(cluster, **{name: getattr(Thresholds(), name) for name in FAST_MOVES})
 
 
 async def place_leaders(cluster: ProcessCluster, names: Sequence[str]) -> None:

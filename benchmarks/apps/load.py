@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import sys
 import time
 import uuid
@@ -47,6 +48,8 @@ async def run(execute: Execute, callers: int, seconds: float) -> list[float]:
 
 
 async def serve(version: str, execute: Execute) -> None:
-    print(json.dumps(version), flush=True)
-    while line := await asyncio.to_thread(sys.stdin.readline):
-        print(json.dumps(await run(execute, **json.loads(line))), flush=True)
+    with os.fdopen(os.dup(1), "w") as replies:
+        os.dup2(2, 1)  # an SDK may log to stdout
+        print(json.dumps(version), file=replies, flush=True)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            print(json.dumps(await run(execute, **json.loads(line))), file=replies, flush=True)

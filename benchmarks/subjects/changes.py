@@ -93,7 +93,9 @@ def _value(number: int) -> bytes:
     return random.Random(number).randbytes(500) + bytes(500)
 
 
-async def _under_load(table: Table, kv: Client, keys: Iterator[bytes], label: str, work: Awaitable[object]) -> None:
+async def _under_load(
+    run: Run, table: Table, kv: Client, keys: Iterator[bytes], label: str, work: Awaitable[object]
+) -> None:
     """Add a row for `work`. Puts start on schedule, and their latency counts from then, so a stall is fully seen."""
     waits: list[float] = []
     failed, value = 0, _value(0)
@@ -110,7 +112,7 @@ async def _under_load(table: Table, kv: Client, keys: Iterator[bytes], label: st
         duration, due = group.create_task(milliseconds(work)), time.perf_counter()
         while not duration.done():
             group.create_task(put(min(due, time.perf_counter())))
-            due += 1 / PUTS_PER_SECOND
+            due += 1 / (20 if run.scale == "smoke" else PUTS_PER_SECOND)
             await asyncio.sleep(max(0, due - time.perf_counter()))
     table.add(label, duration.result() / 1_000, percentile(waits, 99), max(waits), failed)
 
@@ -135,7 +137,7 @@ async def _membership(run: Run) -> Table:
         await clusters.spread(cluster, count, keys)
         await clusters.fill(cluster, keys, _value)
         await kv.get(key_of(0))
-        row = partial(_under_load, table, kv, scattered_keys(keys))
+        row = partial(_under_load, run, table, kv, scattered_keys(keys))
         await row("No change", asyncio.sleep(run.seconds(writes=True)))
         await row("Five splits", splits())
         await clusters.configure(cluster, rebalance=True, dead_after_seconds=DEAD_AFTER_SECONDS)
@@ -154,7 +156,7 @@ async def backup(run: Run) -> list[Table]:
         await clusters.fill(cluster, keys, _value)
         await asyncio.sleep(run.seconds(writes=True))  # for the last flush
         await kv.get(key_of(0))
-        row = partial(_under_load, table, kv, scattered_keys(keys))
+        row = partial(_under_load, run, table, kv, scattered_keys(keys))
         await row("No backup", asyncio.sleep(run.seconds(writes=True)))
         await row("Backup", kvctl(cluster.endpoints, "backup", files))
     async with clusters.kvstore(run) as cluster, cluster.client() as kv:

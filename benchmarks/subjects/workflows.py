@@ -13,11 +13,9 @@ from benchmarks.load import percentile
 from benchmarks.report import Table, middle, ratio
 from benchmarks.run import Run
 
-CALLERS = 64
-
 
 async def measure(run: Run) -> list[Table]:
-    options, seconds = run.options, run.seconds(writes=True)
+    options, callers, seconds = run.options, run.size(64, 8), run.seconds(writes=True)
     async with AsyncExitStack() as stack:
         systems = {}
         for name in "kvstore", "kvstore queued":  # a cluster each, so that the workers share no runs
@@ -33,10 +31,10 @@ async def measure(run: Run) -> list[Table]:
         for name, (python, address) in systems.items():
             starting = servers.application(name, python, address, run.folder)
             apps[name], versions[name] = await stack.enter_async_context(starting)
-            await apps[name].load(16, seconds / 10)  # fills connection pools and caches
+            await apps[name].load(callers // 4, seconds / 10)  # fills connection pools and caches
         waits = await run.alternate({name: partial(app.load, 1, seconds / 10) for name, app in apps.items()})
-        rates = await run.alternate({name: partial(_rate, app, seconds) for name, app in apps.items()})
-    table = Table(["System", f"Workflows/s, {CALLERS} callers", "Ratio of kvstore to it", "p50, 1 caller, ms"])
+        rates = await run.alternate({name: partial(_rate, app, callers, seconds) for name, app in apps.items()})
+    table = Table(["System", f"Workflows/s, {callers} callers", "Ratio of kvstore to it", "p50, 1 caller, ms"])
     for name in systems:
         label = name if name.startswith("kvstore") else f"{name}, SDK {versions[name].split()[-1]}"
         share = "1" if name == "kvstore" else ratio(rates["kvstore"], rates[name])
@@ -44,6 +42,6 @@ async def measure(run: Run) -> list[Table]:
     return [table]
 
 
-async def _rate(app: servers.Child, seconds: float) -> float:
+async def _rate(app: servers.Child, callers: int, seconds: float) -> float:
     began = time.perf_counter()
-    return len(await app.load(CALLERS, seconds)) / (time.perf_counter() - began)
+    return len(await app.load(callers, seconds)) / (time.perf_counter() - began)
