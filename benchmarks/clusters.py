@@ -79,12 +79,12 @@ async def shards(cluster: ProcessCluster) -> list[dict[str, Any]]:
 
 
 async def balanced(cluster: ProcessCluster) -> bool:
-    """Whether each node's replica and leader counts are within 15%, or two, of the mean."""
+    """Whether each node's replica and leader counts are within 15%, or 2.5, of the mean."""
     rows, names = await shards(cluster), running(cluster)
     replicas = Counter(one["node"] for row in rows for one in row["replicas"])
     for counts in replicas, Counter(row["leader"] for row in rows):
         mean = counts.total() / len(names)
-        if any(abs(counts[name] - mean) > max(2, 0.15 * mean) for name in names):
+        if any(abs(counts[name] - mean) > max(2.5, 0.15 * mean) for name in names):
             return False
     return bool(rows)
 

@@ -159,4 +159,5 @@ async def _checkout(run: Run, against: str) -> Path:
     folder, archive = run.new_folder(), run.folder / "commit.tar"
     await output_of("git", "-C", ROOT, "archive", "-o", archive.absolute(), "--", against, "kvstore", "raft")
     await output_of("tar", "-xf", archive, "-C", folder)
+    await output_of(sys.executable, "-m", "compileall", "-q", folder)  # once, instead of in every node
     return folder.resolve()
