@@ -150,7 +150,9 @@ async def sample(
     """One round of puts or gets through the native API."""
     keys = scattered_keys(run.keys)
     async with AsyncExitStack() as stack:
-        pool: list[Client] = [await stack.enter_async_context(cluster.client(**options)) for _ in range(clients)]
-        await asyncio.gather(*(kv.get(key_of(0)) for kv in pool))
+        pool: list[Client] = []
+        for _ in range(clients):  # one at a time: concurrent handshakes can time out on a slow machine
+            pool.append(await stack.enter_async_context(cluster.client(timeout=TIMEOUT_SECONDS, **options)))
+            await pool[-1].get(key_of(0))
         calls = [native_call(pool[number % clients], workload, keys) for number in range(callers)]
         return await closed_loop(calls, run.seconds(writes=workload == "put"), pids(cluster))
