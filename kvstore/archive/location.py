@@ -1,0 +1,25 @@
+"""Opens the store that a URL names."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from kvstore.archive.storage import Backend, DirectoryStore, StoreError
+
+_SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]+)://(.*)", re.DOTALL)
+
+
+def open_store(url: str, *, s3_endpoint: str | None = None, s3_instance_role: bool = False) -> Backend:
+    """`url` is a directory or s3://BUCKET/PREFIX. Nothing is read or created yet. Raises StoreError."""
+    found = _SCHEME.fullmatch(url)
+    if found is None and url and not url.lower().startswith("s3:"):
+        return DirectoryStore(Path(url))
+    if found is None or found[1].lower() != "s3":
+        raise StoreError(f"{url!r} is neither a directory nor s3://BUCKET/PREFIX")
+    try:
+        from kvstore.archive.s3 import S3Store
+    except ModuleNotFoundError as error:
+        raise StoreError(f"S3 needs the module {error.name}: pip install 'kvstore[s3]'") from None
+    bucket, _, prefix = found[2].partition("/")
+    return S3Store(bucket, prefix, endpoint=s3_endpoint, instance_role=s3_instance_role)

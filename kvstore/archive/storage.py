@@ -1,0 +1,331 @@
+"""Where an archive's files are kept: the interface, a directory, memory, and encryption on top of any store.
+
+Every call blocks, and a store may be used from several threads. tests/archive/test_stores.py holds all to one contract.
+
+Invariant: a file is visible only when it is complete and durable, and of two uploads to one name exactly one commits.
+Invariant: FileNotFoundError means that the store answered and has no such file. Any other failure is a StoreError.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Protocol, Self
+
+from kvstore.backup.encryption import Encryptor, Keys, decrypt
+from kvstore.backup.piece import sync_folder
+from kvstore.base.limits import KIB
+from kvstore.storage.syscalls import sync_file
+from kvstore.system.private_files import create_private, make_private_directory
+
+READ_BYTES = 256 * KIB
+ABANDONED_SECONDS = 24 * 3_600.0  # an unfinished upload of this age has lost its writer
+UPLOADS = ".uploads"
+_SEGMENT = r"[^./\\\x00-\x1f\ud800-\udfff][^/\\\x00-\x1f\ud800-\udfff]*"
+NAME = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
+"""A relative path. No part starts with a dot, so a name can neither leave the store nor reach its own files."""
+
+
+class StoreError(Exception):
+    """The store failed or refused. After a failed `commit`, the file may or may not exist."""
+
+
+class AlreadyExists(StoreError):
+    """The name is taken, and the file that has it is unchanged."""
+
+
+class Upload(Protocol):
+    """A context manager that writes one file. Leaving it without `commit` discards the data."""
+
+    def __enter__(self) -> Self: ...
+
+    def __exit__(self, *details: object) -> None: ...
+
+    def write(self, data: bytes) -> None: ...
+
+    def commit(self) -> None:
+        """Publish the file, atomically and durably. Raises AlreadyExists instead of replacing one."""
+
+
+class Store(Protocol):
+    def read(self, name: str) -> Iterator[bytes]:
+        """Yield the file in blocks. Errors, including FileNotFoundError, are raised by the iteration."""
+
+    def upload(self, name: str) -> Upload: ...
+
+    def list(self, prefix: str = "") -> list[str]:
+        """The whole names that start with `prefix`, at any depth, sorted."""
+
+    def delete(self, name: str) -> None:
+        """Durable on return. A missing file is not an error."""
+
+    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
+        """Discard the unfinished uploads of killed writers, and return their number."""
+
+
+class Backend(Store, Protocol):
+    """A store that holds bytes as they are given."""
+
+    def replace(self, name: str) -> Upload:
+        """Like `upload`, but `commit` replaces the file, or raises FileNotFoundError. Only for a change of keys."""
+
+
+def check_name(name: str) -> str:
+    if not NAME.fullmatch(name):
+        raise StoreError(f"{name!r} is not a valid name for a file of an archive")
+    return name
+
+
+def not_found(name: str) -> FileNotFoundError:
+    return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+
+
+def put(store: Store, name: str, data: bytes) -> None:
+    """Create a small file. Safe to retry: AlreadyExists is raised only if the file has other contents."""
+    try:
+        with store.upload(name) as upload:
+            upload.write(data)
+            upload.commit()
+    except AlreadyExists:
+        with suppress(FileNotFoundError):
+            if b"".join(store.read(name)) == data:
+                return
+        raise
+
+
+class DirectoryStore:
+    """Files under `path`, which the first upload creates. The file system must have hard links."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read(self, name: str) -> Iterator[bytes]:
+        path = self.path / check_name(name)
+        with _disk_errors(path, may_be_missing=True), path.open("rb", buffering=0) as file:
+            while data := file.read(READ_BYTES):
+                yield data
+
+    def upload(self, name: str) -> Upload:
+        return _FileUpload(self.path, check_name(name), replace=False)
+
+    def replace(self, name: str) -> Upload:
+        return _FileUpload(self.path, check_name(name), replace=True)
+
+    def list(self, prefix: str = "") -> list[str]:
+        with _disk_errors(self.path):
+            return sorted(self._walk("", prefix))
+
+    def _walk(self, folder: str, prefix: str) -> Iterator[str]:
+        for entry in _entries(self.path / folder):
+            name = folder + entry.name
+            if not NAME.fullmatch(name) or name == "lost+found":  # at the root of a volume, and only for root
+                continue
+            if not entry.is_dir():
+                if name.startswith(prefix):
+                    yield name
+            elif name.startswith(prefix) or prefix.startswith(name + "/"):
+                yield from self._walk(name + "/", prefix)
+
+    def delete(self, name: str) -> None:
+        path = self.path / check_name(name)
+        with _disk_errors(path), suppress(FileNotFoundError):
+            path.unlink()
+            sync_folder(path.parent)
+
+    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
+        count = 0
+        with _disk_errors(self.path):
+            for entry in _entries(self.path / UPLOADS):
+                with suppress(FileNotFoundError):
+                    if time.time() - entry.stat().st_mtime >= older_than_seconds:
+                        os.unlink(entry)
+                        count += 1
+        return count
+
+
+def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(folder) as entries:
+            return list(entries)
+    except FileNotFoundError:
+        return []
+
+
+@contextmanager
+def _disk_errors(path: Path, *, may_be_missing: bool = False) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if may_be_missing and isinstance(error, FileNotFoundError):
+            raise
+        raise StoreError(f"{path}: {error.strerror or error}") from None
+
+
+def _make_durable_directory(path: Path) -> None:
+    missing = [one for one in (path, *path.parents) if not one.exists()]
+    make_private_directory(path)
+    for one in missing:
+        sync_folder(one.parent)
+
+
+class _FileUpload:
+    """Writes under UPLOADS, then links the file into place: unlike a rename, a link never replaces."""
+
+    def __init__(self, root: Path, name: str, *, replace: bool) -> None:
+        self._path = root / name
+        self._part = root / UPLOADS / secrets.token_hex(16)
+        self._replace = replace
+        with _disk_errors(self._path):
+            _make_durable_directory(self._part.parent)
+            self._file = create_private(self._part)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(OSError):  # a full disk fails the flush of data that is being discarded
+            self._file.close()
+        with suppress(OSError):
+            self._part.unlink()
+
+    def write(self, data: bytes) -> None:
+        with _disk_errors(self._path):
+            self._file.write(data)
+
+    def commit(self) -> None:
+        with _disk_errors(self._path):
+            self._file.flush()
+            sync_file(self._file.fileno())
+            self._file.close()
+            _make_durable_directory(self._path.parent)
+            published = self._publish()
+            sync_folder(self._path.parent)  # even if the name is taken: `put` may find its own earlier attempt there
+        if not published:
+            raise not_found(str(self._path)) if self._replace else AlreadyExists(f"{self._path} already exists")
+
+    def _publish(self) -> bool:
+        if self._replace:
+            if exists := self._path.exists():
+                self._part.replace(self._path)
+            return exists
+        try:
+            os.link(self._part, self._path)
+        except FileExistsError:
+            return self._part.samefile(self._path)  # NFS may repeat a request that succeeded
+        except OSError as error:
+            if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):
+                raise StoreError(f"{self._path}: an archive needs a file system with hard links") from None
+            raise
+        return True
+
+
+class MemoryStore:
+    """For tests and simulation. `files` holds the contents by name."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+
+    def read(self, name: str) -> Iterator[bytes]:
+        data = self.files.get(check_name(name))
+        if data is None:
+            raise not_found(name)
+        for at in range(0, len(data), READ_BYTES):
+            yield data[at : at + READ_BYTES]
+
+    def upload(self, name: str) -> Upload:
+        return _MemoryUpload(check_name(name), self._create)
+
+    def replace(self, name: str) -> Upload:
+        return _MemoryUpload(check_name(name), self._replace)
+
+    def _create(self, name: str, data: bytes) -> None:
+        if name in self.files or self.files.setdefault(name, data) is not data:
+            raise AlreadyExists(f"{name} already exists")
+
+    def _replace(self, name: str, data: bytes) -> None:
+        if name not in self.files:
+            raise not_found(name)
+        self.files[name] = data
+
+    def list(self, prefix: str = "") -> list[str]:
+        return [name for name in sorted(self.files) if name.startswith(prefix)]
+
+    def delete(self, name: str) -> None:
+        self.files.pop(check_name(name), None)
+
+    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
+        return 0
+
+
+class _MemoryUpload:
+    def __init__(self, name: str, publish: Callable[[str, bytes], None]) -> None:
+        self._name = name
+        self._publish = publish
+        self._data = bytearray()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._data.clear()
+
+    def write(self, data: bytes) -> None:
+        self._data += data
+
+    def commit(self) -> None:
+        self._publish(self._name, bytes(self._data))
+
+
+class EncryptedStore:
+    """Encrypts contents, but not names. Without `keys` it stores plaintext, and refuses to read encrypted files.
+
+    `read` also raises KeyMismatch, and BackupDamaged for a file that was altered, renamed or truncated.
+    """
+
+    def __init__(self, store: Store, keys: Keys | None) -> None:
+        self._store = store
+        self._keys = keys
+
+    def read(self, name: str) -> Iterator[bytes]:
+        yield from decrypt(self._store.read(name), name, self._keys)
+
+    def upload(self, name: str) -> Upload:
+        return EncryptedUpload(self._store.upload(name), name, self._keys)
+
+    def list(self, prefix: str = "") -> list[str]:
+        return self._store.list(prefix)
+
+    def delete(self, name: str) -> None:
+        self._store.delete(name)
+
+    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
+        return self._store.clean(older_than_seconds)
+
+
+class EncryptedUpload:
+    def __init__(self, upload: Upload, name: str, keys: Keys | None) -> None:
+        self._upload = upload
+        try:
+            self._encryptor = Encryptor(upload.write, name, keys)
+        except BaseException:
+            upload.__exit__(None, None, None)
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self._upload.__exit__(*details)
+
+    def write(self, data: bytes) -> None:
+        self._encryptor.write(data)
+
+    def commit(self) -> None:
+        self._encryptor.finish()
+        self._upload.commit()

@@ -1,0 +1,58 @@
+"""The options that say how to reach and decrypt a backup or an archive."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from kvstore.archive.location import open_store
+from kvstore.archive.storage import Backend, EncryptedStore, Store
+from kvstore.backup.encryption import InvalidKeyFile, Keys
+
+
+def _load_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> Keys | None:
+    try:
+        return None if path is None else Keys.load(path)
+    except InvalidKeyFile as error:
+        raise click.BadParameter(f"{error}. Create a key with: openssl rand -hex 32") from None
+
+
+encryption_option = click.option(
+    "--encryption-key-file",
+    "keys",
+    metavar="FILE",
+    callback=_load_keys,
+    help="File with one 32-byte key per line, in hex or base64. The first encrypts; all decrypt.",
+)
+"""Passes `keys: Keys | None`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    keys: Keys | None = None
+    s3_endpoint: str | None = None
+    s3_instance_role: bool = False
+
+    def backend(self, url: str) -> Backend:
+        return open_store(url, s3_endpoint=self.s3_endpoint, s3_instance_role=self.s3_instance_role)
+
+    def open(self, url: str) -> Store:
+        """`kvctl_command` reports the StoreError, KeyMismatch or BackupDamaged of any later call."""
+        return EncryptedStore(self.backend(url), self.keys)
+
+
+def storage_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Passes `storage: Storage`. Goes above `kvctl_command`."""
+
+    @encryption_option
+    @click.option("--s3-endpoint", metavar="URL", help="S3-compatible server. [default: AWS_ENDPOINT_URL, or AWS]")
+    @click.option("--s3-instance-role", is_flag=True, help="Allow S3 credentials from the cloud's metadata service.")
+    @functools.wraps(command)
+    def body(keys: Keys | None, s3_endpoint: str | None, s3_instance_role: bool, **arguments: Any) -> None:
+        command(storage=Storage(keys, s3_endpoint, s3_instance_role), **arguments)
+
+    return body
