@@ -16,10 +16,9 @@ import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -34,6 +33,7 @@ from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
+from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.etcd_options import EtcdOptions, etcd_options
 from kvstore.cli.transfer.import_formats import FORMATS, ImportOptions, RecordParser
 from kvstore.cli.transfer.output_file import is_stdout, open_in_place, writing
@@ -46,8 +46,6 @@ CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
 CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
 PATIENCE_SECONDS = 60.0  # how long to retry while the store is overloaded, for example by a slow disk
 FRAMES_MAX = 8  # in flight: enough to hide commit latency, and only a few MiB
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -128,21 +126,6 @@ class Reader:
         note(f"{self.name}:{line}: warning: {message}")
 
 
-async def _in_daemon_thread(call: Callable[[], T]) -> T:
-    """Runs a call that may wait on a pipe indefinitely, without blocking the loop, Ctrl-C or the process's exit."""
-    result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(call())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="file", daemon=True).start()
-    return await asyncio.wrap_future(result)
-
-
 async def put_all(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> None:
     """Tries every pair, then raises the first error."""
     for error in (await _put_fitting(client, pairs, {})).values():
@@ -205,7 +188,7 @@ class Import:
         """Raises CommandFailed with the line to resume from."""
         try:
             chunks = reader.chunks()
-            while (chunk := await _in_daemon_thread(lambda: next(chunks, None))) is not None:
+            while (chunk := await in_daemon_thread(lambda: next(chunks, None))) is not None:
                 while not all(chunk.keys.isdisjoint(earlier.keys) for earlier in self._unfinished.values()):
                     self._collect(await self._some())
                 self._unfinished[asyncio.create_task(self._store(chunk, reader))] = chunk
@@ -271,7 +254,7 @@ async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
         yield cast("io.TextIOWrapper[io.BufferedReader]", sys.stdin).detach()
         return
     try:
-        raw = await _in_daemon_thread(lambda: io.FileIO(file))
+        raw = await in_daemon_thread(lambda: io.FileIO(file))
     except OSError as error:
         raise CommandFailed("BAD_INPUT", f"{file}: {error.strerror}") from None
     with raw:
@@ -385,7 +368,7 @@ async def export_command(
     check_range(prefix=prefix, start=start, end=end)
     code = "BAD_INPUT"  # until the file is open
     try:
-        with writing(file, await _in_daemon_thread(lambda: open_in_place(file))) as write:
+        with writing(file, await in_daemon_thread(lambda: open_in_place(file))) as write:
             code = "IO_ERROR"
             with _marking_failure(file, write):
                 async with (
