@@ -185,3 +185,15 @@ groups:
           summary: "{{ $value | humanize }} slow requests per second on {{ $labels.instance }}"
           description: "The node's log shows where they spent their time."
           runbook: docs/alerts.md#kvstoreslowrequests
+
+      # min: a node that is cut off from the meta group misses the follower's reports.
+      - alert: KvstoreArchiveBehind
+        expr: >-
+          min by (job, keyspace) (kvstore_archive_cut_age_seconds)
+          and min by (job, keyspace) (kvstore_archive_cut_age_seconds / kvstore_archive_cut_age_limit_seconds) > 1
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "The archive of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} behind"
+          description: "Newer writes cannot be restored. The follower has stopped, or cannot reach its storage or a shard."
+          runbook: docs/alerts.md#kvstorearchivebehind

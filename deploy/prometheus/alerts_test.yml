@@ -294,3 +294,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreOverloaded"}', value: 1}
           - {labels: '{alertname="KvstoreSlowRequests"}', value: 1}
+
+  - name: an archive is behind by its own limit, and not because one node misses the reports
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_archive_cut_age_seconds{job="kvstore",instance="n1",keyspace="shop"}', values: "30+60x20"}
+      - {series: 'kvstore_archive_cut_age_limit_seconds{job="kvstore",instance="n1",keyspace="shop"}', values: "300x20"}
+      - {series: 'kvstore_archive_cut_age_seconds{job="kvstore",instance="n1",keyspace="hourly"}', values: "30+60x20"}
+      - {series: 'kvstore_archive_cut_age_limit_seconds{job="kvstore",instance="n1",keyspace="hourly"}', values: "10800x20"}
+      - {series: 'kvstore_archive_cut_age_seconds{job="kvstore",instance="n1",keyspace="well"}', values: "30x20"}
+      - {series: 'kvstore_archive_cut_age_limit_seconds{job="kvstore",instance="n1",keyspace="well"}', values: "300x20"}
+      - {series: 'kvstore_archive_cut_age_seconds{job="kvstore",instance="n2",keyspace="well"}', values: "30+60x20"}
+      - {series: 'kvstore_archive_cut_age_limit_seconds{job="kvstore",instance="n2",keyspace="well"}', values: "300x20"}
+    promql_expr_test:
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreArchiveBehind",alertstate="firing"})
+        eval_time: 6m
+        exp_samples: []
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreArchiveBehind",alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{keyspace="shop"}', value: 1}

@@ -21,6 +21,7 @@ from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
 from kvstore.base.policy_document import CredentialEntry, TenantEntry
 from kvstore.base.shards import ShardDescriptor
 from kvstore.host.hashes import POLL_SECONDS, Position, Progress
+from kvstore.meta.archives import ArchiveReport
 from kvstore.meta.bootstrap import ASK_SECONDS
 
 META_TIMEOUT_MS = 5_000  # one read or write in the meta group
@@ -221,6 +222,21 @@ def deletions(*, groups: list[int]) -> Deletions: ...
 def set_tenant(*, name: str, changes: Settings) -> Document: ...
 @operation(1.0)
 def tenant_usage(*, report: UsageReport) -> dict[int, Usage]: ...
+
+
+# -- archives --------------------------------------------------------------------------------------------------------
+
+
+class Archives(Struct):
+    archives: list[Document]
+
+
+@operation(META_SECONDS_MAX, effect=False)
+def archives() -> Archives: ...
+@operation(META_SECONDS_MAX)
+def report_archive(*, report: ArchiveReport) -> None: ...
+@operation(META_SECONDS_MAX)
+def forget_archive(*, location: str) -> None: ...
 
 
 # -- policy ----------------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from prometheus_client import generate_latest
 
 from kvstore.admin import calls
 from kvstore.admin.access import commit_meta
+from kvstore.admin.archives import ArchiveAdmin
 from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
@@ -89,6 +90,7 @@ class NodeAdmin:
         )
         router.attach_directory(self.keyspaces)
         self.backups = ShardBackups(host)
+        self.archives = ArchiveAdmin(host, self, router.keyspaces.numbers)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
@@ -171,6 +173,7 @@ class NodeAdmin:
             *self.consistency.handlers,
             *self.keyspaces.handlers,
             *self.observation.handlers,
+            *self.archives.handlers,
         ]
         return Dispatcher(handlers)
 

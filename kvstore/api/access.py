@@ -70,7 +70,7 @@ class AccessControl:
                 request[RECHECK] = check
             if route in (_BACKUP, _EVENTS, _ROUTE_POLL):  # a stream closes itself, after answering the frames in flight
                 handler = partial(_while_allowed, handler=handler, streaming=route != _ROUTE_POLL)
-        if audited and need in (Need.ADMIN, Need.SHARD_GRANT):
+        if audited and need in (Need.ADMIN, Need.SHARD_GRANT) and not ROUTES[route].periodic:
             return await self._audited(request, handler, route)
         return await handler(request)
 

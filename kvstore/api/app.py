@@ -25,6 +25,7 @@ from kvstore.api.http.server import FRONT_END, FrontEnd
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.openapi import openapi_document
 from kvstore.api.rest.admin import AdminEndpoint
+from kvstore.api.rest.archives import ArchiveEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
 from kvstore.api.rest.fast_path import DataPath
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
@@ -109,6 +110,7 @@ def build_app(
         ),
         placement=PlacementEndpoint(admin.placement, bodies=bodies),
         keyspaces=KeyspaceEndpoint(admin.keyspaces, admin.tenants, bodies=bodies),
+        archives=ArchiveEndpoint(admin.archives, bodies=bodies),
         tokens=TokenEndpoint(admin.credentials, bodies=bodies),
         streams=streams,
         events=EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes),

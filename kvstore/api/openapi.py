@@ -13,6 +13,7 @@ from kvstore.api.rest.openapi_schemas import RAW, TTL, Json, reference, schemas
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
 from kvstore.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, NAME_BYTES_MAX
@@ -99,6 +100,10 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "integer", "minimum": 0, "maximum": STALENESS_MS_MAX, "default": STALENESS_MS_DEFAULT},
             "Maximum acceptable age of the data. Requires consistency=stale.",
         ),
+        "archiveLocation": {
+            **_query("location", {"type": "string", "minLength": 1, "maxLength": LOCATION_CHARS_MAX}, "As listed."),
+            "required": True,
+        },
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),

@@ -16,6 +16,7 @@ from aiohttp.typedefs import Handler
 from kvstore.api.dashboard import page
 from kvstore.api.dashboard.events import EventsEndpoint
 from kvstore.api.rest.admin import AdminEndpoint
+from kvstore.api.rest.archives import ArchiveEndpoint
 from kvstore.api.rest.backup import BackupEndpoint
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
 from kvstore.api.rest.kv import KeyEndpoint
@@ -61,6 +62,7 @@ class Endpoints:
     admin: AdminEndpoint
     placement: PlacementEndpoint
     keyspaces: KeyspaceEndpoint
+    archives: ArchiveEndpoint
     tokens: TokenEndpoint
     streams: StreamEndpoint
     events: EventsEndpoint
@@ -82,6 +84,7 @@ class Route:
     body_required: bool = True
     streaming: bool = False  # a streaming GET has no HEAD
     changes_credentials: bool = False  # never anonymous: a credential planted during a rollout would outlast it
+    periodic: bool = False  # sent every few seconds, so it is audited only when it is denied
 
     @property
     def method(self) -> str:
@@ -284,6 +287,16 @@ _CLUSTER = (
     Route("DELETE /v1/keyspaces/{name}", Need.ADMIN, lambda api: api.keyspaces.delete, "deleteKeyspace",
           "Delete a keyspace and its data.",
           _driver("KeyspaceDeleted"), _ADMIN, "keyspaceName"),
+
+    Route("GET /v1/archives", Need.MONITOR, lambda api: api.archives.listing, "listArchives",
+          "List monitored archives, with the age of each keyspace's newest cut.",
+          _driver("Archives"), _LIST),
+    Route("POST /v1/archives", Need.ADMIN, lambda api: api.archives.report, "reportArchive",
+          "Report an archive follower's progress.",
+          _ok("ArchiveDone"), _ADMIN, body=_json("ArchiveReport"), periodic=True),
+    Route("DELETE /v1/archives", Need.ADMIN, lambda api: api.archives.forget, "forgetArchive",
+          "Stop monitoring an archive.",
+          _ok("ArchiveDone"), _ADMIN, "archiveLocation"),
 
     Route("GET /v1/members", Need.MONITOR, lambda api: api.admin.members, "listMembers",
           "List members and their states.",

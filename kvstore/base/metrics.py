@@ -184,6 +184,11 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys, values and leases, without replication."),
     "kvstore_keyspace_watches": ("keyspace", "Open watches on this node."),
+    "kvstore_archive_cut_age_seconds": (
+        "keyspace",
+        "Time since the keyspace last equalled its newest archived cut. Meta group members only.",
+    ),
+    "kvstore_archive_cut_age_limit_seconds": ("keyspace", "The age above which the archive is behind."),
     "kvstore_watches": ("", "Open watches."),
     "kvstore_prepared_transactions": ("", "Transactions and snapshots that hold locks, summed over local replicas."),
     "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),

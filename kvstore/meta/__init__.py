@@ -1,4 +1,4 @@
-"""The cluster's own records: members, keyspaces, settings, drain flags, id counters and the cluster version.
+"""The cluster's own records: members, keyspaces, settings, drain flags, id counters, archives and the cluster version.
 
 They are ordinary keys in the system keyspace, whose only shard is the meta group (shard 1), so they are replicated,
 flushed and snapshotted like user data. This package reads them and builds mutations; admin/ commits those.

@@ -16,6 +16,7 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
+from kvstore.meta.archives import ArchiveReport
 from kvstore.meta.policy import Access
 from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.service.authenticator import Caller
@@ -299,6 +300,14 @@ class TenantActions(Protocol):
         """Set any of quota_bytes, rate_limit and suspended. Returns those, name and number. Raises NotFound."""
 
 
+class Archives(Protocol):
+    """Implemented by `admin.archives`. Each raises KVError."""
+
+    async def all(self) -> list[dict[str, Any]]: ...
+    async def report(self, report: ArchiveReport) -> None: ...
+    async def forget(self, location: str) -> None: ...
+
+
 class Admin(Protocol):
     """What the administrative endpoints ask of the node. Each raises KVError; results are JSON-ready."""
 
@@ -315,6 +324,8 @@ class Admin(Protocol):
     def observation(self) -> Observation: ...
     @property
     def backups(self) -> Backups: ...
+    @property
+    def archives(self) -> Archives: ...
 
     def status(self) -> dict[str, Any]:
         """This node: name, node id, cluster id, version, uptime, role per shard, disk, boot id, ..."""

@@ -43,6 +43,9 @@ hash_poll {"node":"i","shard":2,"check":"c"} {"index":9,"hash":null,"corrupt":fa
 hash_finish {"node":"i","shard":2,"check":"c","report":VERDICT} {}
 report {"report":"r"} {"full":true,"gone":[[2,1]],"version":"0.3.0","snapshot_bytes_per_second":0,"keyspaces":{"a":1}}
 report {"report":"r","keyspaces":1} {"full":false,"gone":[],"version":"","snapshot_bytes_per_second":5,"keyspaces":{}}
+archives {} {"archives":[{"location":"/a"}]}
+report_archive {"report":{"location":"/a","interval_seconds":5.0,"keyspaces":[{"number":1,"age_seconds":null}]}} {}
+forget_archive {"location":"/a"} {}
 operators {} {"operators":[{"id":1}]}
 cancel_operator {"operator":1} {"id":1}
 scatter {"shards":[2],"keyspace":null} {"shards":[2]}

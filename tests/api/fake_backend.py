@@ -523,6 +523,22 @@ class FakeTenants:
         return {"name": name, "number": 1, **self._limits}
 
 
+class FakeArchives:
+    """Implements `service.protocol.Archives`."""
+
+    def __init__(self) -> None:
+        self.rows: list[dict[str, Any]] = []
+
+    async def all(self) -> list[dict[str, Any]]:
+        return self.rows
+
+    async def report(self, report: Any) -> None:
+        pass
+
+    async def forget(self, location: str) -> None:
+        pass
+
+
 class FakeAdmin:
     """Implements `service.protocol.Admin`; remembers what it was asked for."""
 
@@ -530,6 +546,7 @@ class FakeAdmin:
         self.placement = FakePlacement(self)
         self.keyspaces = FakeKeyspaces(self)
         self.tenants = FakeTenants()
+        self.archives = FakeArchives()
         self.observation = FakeObservation()
         self.backups = FakeBackups()
         self.credentials = credentials_in_memory(self.keyspaces)

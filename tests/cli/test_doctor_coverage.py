@@ -76,6 +76,8 @@ def replica(**fields):
 
 REPORT = {"shard": 2, "index": 9, "replicas": [], "majority_hash": None}
 GROUP = {"id": 7, "replicas": [], "large_group": {"name": "{a}", "bytes": 80 << 20}}
+CUT = {"name": "a", "has_cut": True, "age_seconds": 301}
+ARCHIVE = {"location": "/a", "age_limit_seconds": 300, "keyspaces": [CUT]}
 ALERTS = {
     "KvstoreNodeDown": ("node_down", killed),
     "KvstoreNodeNotScraped": ("node_down", lambda: killed(heal=False)),
@@ -96,6 +98,7 @@ ALERTS = {
     "KvstoreHeavyKeyspace": ("overloaded", lambda: evidence(keyspaces=[row("shop", 50, 2)])),
     "KvstoreKeyGroupLarge": ("large_group", lambda: having(led={7: GROUP})),
     "KvstoreSlowRequests": ("slow_requests", lambda: counting("slow_requests", 301)),
+    "KvstoreArchiveBehind": ("archive_behind", lambda: having(archives=[ARCHIVE])),
 }
 
 

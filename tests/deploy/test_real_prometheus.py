@@ -26,6 +26,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
 from kvstore.client import Client
+from kvstore.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
 from kvstore.node.gauges import add_tls_gauge
 from kvstore.operations import Found
 from kvstore.placement import large_groups
@@ -77,6 +78,7 @@ def dials() -> Iterator[Dials]:
 async def cluster(dials: Dials) -> AsyncIterator[LocalCluster]:
     settings = {"election_ms": 600, "gossip_ms": 200, "flush_interval_ms": 500, "slow_request_ms": 100}
     async with LocalCluster(nodes=3, **settings) as one, one.client(timeout=2) as client:
+        await report_cut(one, "/daily", 0, interval=86_400)  # gives the archive's queries samples
         writers = [asyncio.create_task(write(client, number)) for number in range(WRITERS)]
         yield one
         for writer in writers:
@@ -190,6 +192,20 @@ async def test_a_certificate_nears_expiry(cluster: LocalCluster, prometheus: Pro
         add_tls_gauge(node.metrics, tls, node.clock)
         await prometheus.wait_firing("KvstoreCertificateExpiring", "n2")
     await prometheus.wait_quiet("KvstoreCertificateExpiring")
+
+
+async def report_cut(cluster: LocalCluster, location: str, age: float, interval: float = 30) -> None:
+    await cluster.nodes["n1"].admin.archives.report(ArchiveReport(location, interval, [CutAge(1, age)]))
+
+
+async def test_an_archive_falls_behind(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    """Its last report is just within the limit. The archive that is current does not hide it."""
+    with expect("KvstoreArchiveBehind"):
+        await report_cut(cluster, "/stalled", AGE_LIMIT_SECONDS_MIN - 1)
+        await prometheus.wait_firing("KvstoreArchiveBehind")
+    await report_cut(cluster, "/stalled", 0)
+    await prometheus.wait_quiet("KvstoreArchiveBehind")
+    await cluster.nodes["n2"].admin.archives.forget("/stalled")
 
 
 async def test_a_disk_fills(cluster: LocalCluster, prometheus: Prometheus, dials: Dials) -> None:

@@ -26,6 +26,7 @@ SCRIPTS = (
     "ribbon.js",
     "nodes.js",
     "shards.js",
+    "archives.js",
     "tenants.js",
     "activity.js",
     "key_feed.js",

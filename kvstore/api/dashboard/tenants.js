@@ -40,6 +40,7 @@ async function pollTenants() {
     tenantPoll.rows = tenantPoll.rows.map((row) => ({ ...row, ...NO_RATES }));
   }
   fill(byId("tenants").tBodies[0], JSON.stringify(tenantPoll.rows), () => tenantPoll.rows.map(tenantRow));
+  await pollArchives();
   tenantPoll.due = performance.now() + TENANTS_POLL_MS;
 }
 

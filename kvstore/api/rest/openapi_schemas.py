@@ -13,6 +13,7 @@ from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, CredentialUpdate, NewCredential, PolicyDocument, Rotation
+from kvstore.meta.archives import ArchiveReport
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 from kvstore.runs.views import RunDetail, RunPage
@@ -62,6 +63,7 @@ def schemas(limits: Limits) -> Json:
         **_lease_schemas(),
         **_workflow_schemas(),
         **_credential_schemas(),
+        **_archive_schemas(),
         **_cluster_schemas(limits),
         "Defrag": _object(
             {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
@@ -83,6 +85,19 @@ def _workflow_schemas() -> Json:
         "RunRetried": _object({"id": _TEXT}),
         "RunDeleted": _object({"id": _TEXT, "deleted": flag}),
     }
+
+
+def _archive_schemas() -> Json:
+    _, bodies = msgspec.json.schema_components((ArchiveReport,), ref_template="#/components/schemas/{name}")
+    seconds = {"type": "number", "minimum": 0}
+    cut = _object({"name": _TEXT, "has_cut": {"type": "boolean"}, "age_seconds": seconds})
+    cuts = {
+        "type": "array",
+        "items": cut,
+        "description": "Oldest first. Without a cut, the time spent waiting.",
+    }
+    row = _object({"location": _TEXT, "interval_seconds": seconds, "age_limit_seconds": seconds, "keyspaces": cuts})
+    return {**bodies, "Archives": {"type": "array", "items": row}, "ArchiveDone": _object({"location": _TEXT})}
 
 
 def _credential_schemas() -> Json:

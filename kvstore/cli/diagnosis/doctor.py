@@ -8,6 +8,7 @@ Invariant: every alert rule has a check (tests/cli/test_doctor_coverage), and a 
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -40,7 +41,7 @@ async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
     Checks every condition that has an alert rule or refuses requests: quorums, replicas, disks, clocks, overload,
-    certificates, credentials and the keyspaces' limits. Exits with 0 if there are no problems, otherwise with 1.
+    certificates, credentials, archives and the keyspaces' limits. Exits with 0 if there are no problems, or else 1.
     Remarks do not affect the exit code. They include missing protections, and checks that had to be skipped.
     """
     evidence = await gather(target)
@@ -74,6 +75,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _clocks,
         _slow,
         _overload,
+        _archives,
         doctor_refusals.certificates,
         doctor_refusals.credentials,
         doctor_refusals.keyspace_limits,
@@ -420,6 +422,26 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 "kvctl top  # cost and shed work by keyspace",
                 f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
+            ],
+        )
+
+
+def _archives(evidence: Evidence) -> Iterator[Finding]:
+    for archive in evidence.archives:
+        behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
+        if not behind:
+            continue
+        name, age, url = behind[0]["name"], duration_text(behind[0]["age_seconds"]), shlex.quote(archive["location"])
+        what = f"the newest cut of {name} is {age} old" if behind[0]["has_cut"] else f"{name} has had no cut for {age}"
+        others = f", and for {counted(len(behind) - 1, 'other keyspace')}" if len(behind) > 1 else ""
+        yield Finding(
+            check="archive_behind",
+            level=WARNING,
+            what=f"the archive at {archive['location']} is behind: {what}",
+            why=f"newer writes cannot be restored from it, for this keyspace{others}",
+            next=[
+                "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
+                f"if it was stopped on purpose: kvctl archive forget {url}",
             ],
         )
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.versions import SINCE, Feature, order
 from kvstore.cli.diagnosis.observed import Observed, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import Reached, reach
@@ -61,6 +62,7 @@ class Evidence:
     settings: dict[str, Any] = field(default_factory=dict)  # by name; empty where the driver does not answer
     keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
     credentials: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/tokens
+    archives: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/archives
     own_certificate_seconds: float | None = None  # until --cert-file expires
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
     skipped: list[Skipped] = field(default_factory=list)
@@ -72,7 +74,7 @@ async def gather(target: Target) -> Evidence:
     async with target.rest(seconds=GATHER_SECONDS) as rest:
         alive, _ = await asyncio.gather(
             asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints)),
-            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials))),
+            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials, _archives))),
         )
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
@@ -97,6 +99,11 @@ async def _settings(rest: Rest, evidence: Evidence) -> None:
 
 async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
     evidence.keyspaces = await _get(rest, evidence, "/v1/keyspaces", OF_KEYSPACES) or []
+
+
+async def _archives(rest: Rest, evidence: Evidence) -> None:
+    if order(str(evidence.observed.hello.get("version"))) >= order(SINCE[Feature.FAIRNESS]):  # before it, none exist
+        evidence.archives = await _get(rest, evidence, "/v1/archives", ("archive_behind",)) or []
 
 
 async def _credentials(rest: Rest, evidence: Evidence) -> None:

@@ -1,0 +1,112 @@
+"""Stores the reports of archive followers in the meta group, and shows the age of each keyspace's newest cut.
+
+Invariant: a report involves only the meta group, and writes at most one entry.
+Invariant: the metrics come from the local meta replica, so they need no leader. Nodes without one export none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
+from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.archives import ARCHIVES_MAX, ArchiveReport, archive_key, describe, read_archives, updated
+from kvstore.operations import Delete, Put
+from kvstore.state.shard import ShardState
+
+logger = logging.getLogger(__name__)
+
+
+class ArchiveAdmin:
+    """Implements `service.protocol.Archives`."""
+
+    def __init__(self, host: HostDriver, node: NodeAccess, numbers: Callable[[], Mapping[str, int]]) -> None:
+        self._host = host
+        self._environment = host.environment
+        self._node = node
+        self._numbers = numbers
+        self._changing = asyncio.Lock()
+        self.handlers = [
+            calls.archives.handled_by(self._list_here),
+            calls.report_archive.handled_by(self._report_here),
+            calls.forget_archive.handled_by(self._forget_here),
+        ]
+        metrics = self._environment.metrics
+        metrics.add_gauge("kvstore_archive_cut_age_seconds", lambda: self._gauge(0))
+        metrics.add_gauge("kvstore_archive_cut_age_limit_seconds", lambda: self._gauge(1))
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def all(self) -> list[dict[str, Any]]:
+        if not self._environment.cluster_version.allows(Feature.FAIRNESS):
+            return []
+        return (await self._node.at_leader(META_SHARD, calls.archives())).archives
+
+    async def report(self, report: ArchiveReport) -> None:
+        self._require_version()
+        await self._node.at_leader(META_SHARD, calls.report_archive(report=report))
+
+    async def forget(self, location: str) -> None:
+        self._require_version()
+        await self._node.at_leader(META_SHARD, calls.forget_archive(location=location))
+
+    def _require_version(self) -> None:
+        """An older meta leader does not know the operations."""
+        version = self._environment.cluster_version
+        if not version.allows(Feature.FAIRNESS):
+            raise Unavailable(version.refusal(Feature.FAIRNESS))
+
+    def _rows(self, meta: ShardState) -> list[dict[str, Any]]:
+        names = {number: name for name, number in self._numbers().items()}
+        now_ms = self._environment.clock.wall_ms()
+        return [describe(location, record, names, now_ms) for location, record in read_archives(meta).items()]
+
+    def _gauge(self, field: int) -> dict[str, float]:
+        """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""
+        meta = self._host.core.replicas.get(META_SHARD)
+        try:
+            rows = [] if meta is None or meta.state is None else self._rows(meta.state)
+        except DamagedRecord:  # other readers of the meta state handle the corruption
+            return {}
+        cuts = [(one["name"], one["age_seconds"], row["age_limit_seconds"]) for row in rows for one in row["keyspaces"]]
+        return {name: figures[field] for name, *figures in sorted(cuts, key=lambda cut: cut[1] / cut[2])}
+
+    # -- on the meta leader ------------------------------------------------------------------------------------------
+
+    def _meta(self) -> ShardState:
+        replica = self._node.led(META_SHARD)
+        if replica.state is None or replica.leads is None:
+            raise NotLeader("the meta leader is still applying its log")
+        return replica.state
+
+    async def _list_here(self) -> calls.Archives:
+        return calls.Archives(self._rows(self._meta()))
+
+    async def _report_here(self, *, report: ArchiveReport) -> None:
+        async with self._changing:
+            records = read_archives(self._meta())
+            old = records.get(report.location)
+            if old is None and len(records) >= ARCHIVES_MAX:
+                raise Conflict(f"{ARCHIVES_MAX} archives are monitored already; remove one with kvctl archive forget")
+            record = updated(old, report, set(self._numbers().values()), self._environment.clock.wall_ms())
+            if record is not None:
+                await self._node.write_meta(Put(0, archive_key(report.location), msgspec.msgpack.encode(record)))
+        if old is None:
+            logger.info("monitoring the archive at %s", report.location)
+
+    async def _forget_here(self, *, location: str) -> None:
+        async with self._changing:
+            records = read_archives(self._meta())
+            if location not in records:
+                known = ", ".join(records) or "none"
+                raise NotFound(f"no archive at {location!r} is monitored; monitored archives: {known}")
+            await self._node.write_meta(Delete(0, archive_key(location)))

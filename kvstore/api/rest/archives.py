@@ -1,0 +1,40 @@
+"""Endpoints for monitoring archives: followers report, and operators list or forget."""
+
+from __future__ import annotations
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.encoding import document
+from kvstore.api.rest.arguments import query_of
+from kvstore.base.errors import Invalid
+from kvstore.base.limits import KIB
+from kvstore.meta.archives import LOCATION_CHARS_MAX, ArchiveReport
+from kvstore.service.protocol import Archives
+
+_BODY_BYTES_MAX = 128 * KIB  # room for every keyspace
+_decode = msgspec.json.Decoder(ArchiveReport).decode
+
+
+class ArchiveEndpoint:
+    def __init__(self, archives: Archives, *, bodies: BodyReader) -> None:
+        self._archives = archives
+        self._bodies = bodies
+
+    async def listing(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return document(request, await self._archives.all())
+
+    async def report(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        report = decode_json(_decode, await self._bodies.read(request, _BODY_BYTES_MAX, "body"), "body")
+        await self._archives.report(report)
+        return document(request, {"location": report.location})
+
+    async def forget(self, request: web.Request) -> web.Response:
+        location = query_of(request, frozenset({"location"})).get("location", b"").decode("utf-8", "replace")
+        if not 0 < len(location) <= LOCATION_CHARS_MAX:
+            raise Invalid(f"location is required, and has at most {LOCATION_CHARS_MAX} characters")
+        await self._archives.forget(location)
+        return document(request, {"location": location})

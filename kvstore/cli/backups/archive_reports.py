@@ -1,0 +1,74 @@
+"""Reports a follower's progress to the cluster, which monitors it, and `kvctl archive forget`, which ends that.
+
+Invariant: a failed report never stops the follower.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import string
+from collections.abc import Callable, Mapping
+from urllib.parse import quote
+
+import click
+
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import print_json
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.meta.archives import LOCATION_CHARS_MAX, SECONDS_MAX
+
+FIRST_REPORT_SECONDS = 1.0  # and between attempts until the follower has listed the keyspaces
+REPORT_SECONDS = 10.0
+DENIED_SECONDS = 3_600.0  # each denial is a line in the audit log
+
+
+def location_of(url: str) -> str:
+    """The archive's name in the cluster: its URL or absolute path, as printable ASCII. Idempotent."""
+    whole = url.rstrip("/") if "://" in url else os.path.abspath(url)
+    text = quote(os.fsencode(whole), safe=string.punctuation + " ")
+    half = (LOCATION_CHARS_MAX - 3) // 2
+    return text if len(text) <= LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
+
+
+async def report_ages(
+    target: Target, url: str, interval: float, ages: Callable[[], Mapping[int, float | None]]
+) -> None:
+    """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current."""
+    header = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX)}
+    pause, last_failure = FIRST_REPORT_SECONDS, ""
+    async with target.rest() as rest:
+        while True:
+            await asyncio.sleep(pause)
+            cuts = [
+                {"number": number, "age_seconds": None if age is None else round(max(0, age), 3)}
+                for number, age in ages().items()
+            ]
+            if not cuts:
+                continue
+            try:
+                await rest.change("POST", "/v1/archives", {**header, "keyspaces": cuts})
+            except CommandFailed as failed:
+                if failed.code != last_failure:
+                    click.echo(f"warning: the cluster cannot monitor this archive: {failed.message}", err=True)
+                pause, last_failure = DENIED_SECONDS if failed.code == "FORBIDDEN" else REPORT_SECONDS, failed.code
+                rest.endpoints = (*rest.endpoints[1:], rest.endpoints[0])  # the first one may be hanging
+            else:
+                pause, last_failure = REPORT_SECONDS, ""
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/kvstore")
+@click.argument("url")
+@kvctl_command
+async def forget(target: Target, url: str) -> None:
+    """Stop monitoring an archive whose follower was stopped on purpose.
+
+    This ends its alert, and leaves its files alone. A follower that still runs registers again within 10 seconds, with
+    the keyspaces that it follows now. `kvctl doctor` shows the URL of an archive that is behind.
+    """
+    async with target.rest() as rest:
+        answer = await rest.change("DELETE", f"/v1/archives?location={quote(location_of(url), safe='')}")
+    if target.json:
+        print_json(answer)
+    else:
+        click.echo(f"the archive at {answer['location']} is no longer monitored")

@@ -1,0 +1,148 @@
+"""The age of the newest cut: how reports change it, and what it survives."""
+
+import asyncio
+import json
+
+import pytest
+
+from kvstore.base.errors import Conflict, NotFound, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.versions import ClusterVersion
+from kvstore.cli.backups import archive_reports
+from kvstore.cli.backups.archive_reports import location_of, report_ages
+from kvstore.cli.diagnosis.doctor import diagnose
+from kvstore.cli.diagnosis.evidence import gather
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.target import Target
+from kvstore.meta.archives import ARCHIVES_MAX, LOCATION_CHARS_MAX, ArchiveReport, CutAge, describe, updated
+from kvstore.testing import LocalCluster
+
+AGE, LIMIT = "kvstore_archive_cut_age_seconds", "kvstore_archive_cut_age_limit_seconds"
+NAMES = {1: "default", 2: "shop"}
+
+
+def report(ages, location="/a", interval=30.0):
+    return ArchiveReport(location, interval, [CutAge(number, age) for number, age in ages.items()])
+
+
+def after(*reports):
+    """Each report is a time in seconds and the ages. Returns the keyspaces as shown at 1,000 s."""
+    record = None
+    for seconds, ages in reports:
+        record = updated(record, report(ages), NAMES, seconds * 1_000) or record
+    rows = describe("/a", record, NAMES, 1_000_000)["keyspaces"]
+    return [(row["name"], row["has_cut"], row["age_seconds"]) for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        pytest.param([(100, {1: 5})], [("default", True, 905)], id="a silent follower"),
+        pytest.param([(100, {1: 5}), (990, {1: 2})], [("default", True, 12)], id="progress"),
+        pytest.param([(100, {1: 5}), (990, {1: None})], [("default", True, 905)], id="a restarting follower"),
+        pytest.param([(100, {1: None}), (990, {1: None})], [("default", False, 900)], id="never a cut"),
+        pytest.param([(100, {1: None}), (990, {1: 900})], [("default", True, 910)], id="a slow first base"),
+        pytest.param([(990, {1: 0}), (995, {1: 500})], [("default", True, 10)], id="a second, slower follower"),
+        pytest.param([(100, {2: 0}), (990, {1: 0})], [("shop", True, 900), ("default", True, 10)], id="left out"),
+        pytest.param([(990, {1: 0, 7: 0})], [("default", True, 10)], id="an unknown keyspace"),
+        pytest.param([(9_000, {1: 0}), (100, {1: None})], [("default", True, 900)], id="a clock that was ahead"),
+    ],
+)
+def test_reports(reports, expected):
+    assert after(*reports) == expected
+
+
+def test_a_report_without_progress_is_not_stored():
+    record = updated(None, report({1: 5, 2: None}), NAMES, 100_000)
+    assert updated(record, report({1: 14.9, 2: None}), NAMES, 110_000) is None
+    assert updated(record, report({1: 15}), {1}, 110_000).keyspaces.keys() == {1}
+
+
+@pytest.mark.parametrize("url", ["s3://b/p/", "rel/../ative", "/tmp/\x1b[2Jé%\n", "/" + "x" * 900, "/\udcff"])
+def test_a_location_is_printable_and_can_be_typed_back(url):
+    location = location_of(url)
+    assert location.isascii() and location.isprintable() and len(location) <= LOCATION_CHARS_MAX
+    assert location_of(location) == location
+
+
+async def test_ages_outlast_the_leader_and_a_restart_and_end_with_the_keyspace_or_the_archive():
+    async def everywhere(expected):
+        async def shown():
+            gauges = [cluster.nodes[name].metrics.gauge(AGE) for name in cluster.nodes]
+            return all({name: age // 1_000 for name, age in one.items()} == expected for one in gauges)
+
+        await cluster.until(shown)
+
+    async with LocalCluster(nodes=3) as cluster:
+        admin = cluster.nodes["n1"].admin
+        assert await admin.archives.all() == []
+        await everywhere({})
+        shop = (await admin.keyspaces.create("shop", None))["number"]
+        await admin.archives.report(report({1: 2_000, shop: 5_000}, "/daily", 86_400))
+        await admin.archives.report(report({1: 1_000}))
+        await everywhere({"default": 1, "shop": 5})
+        assert cluster.nodes["n2"].metrics.gauge(LIMIT) == {"default": 300, "shop": 3 * 86_400}
+
+        for name in list(cluster.nodes):
+            await cluster.stop(name)
+            await cluster.start(name)
+        await everywhere({"default": 1, "shop": 5})
+
+        admin = cluster.nodes["n1"].admin
+        await admin.keyspaces.delete("shop")
+        await admin.keyspaces.create("shop", None)
+        await everywhere({"default": 1})
+        await admin.archives.forget("/a")
+        await everywhere({"default": 2})
+        with pytest.raises(NotFound, match="monitored archives: /daily"):
+            await admin.archives.forget("/a")
+
+
+async def test_reports_are_bounded_and_gated_and_write_only_to_the_meta_group(monkeypatch):
+    async with LocalCluster(nodes=1) as cluster:
+        node = cluster.nodes["n1"]
+        archives, replicas = node.admin.archives, node.host.core.replicas
+        await archives.report(report({1: None}, "/0"))
+        before = {group: one.state.revision for group, one in replicas.items()}
+        for number in [*range(ARCHIVES_MAX)] * 2:
+            await archives.report(report({1: None}, f"/{number}"))
+        before[META_SHARD] += ARCHIVES_MAX - 1
+        assert {group: one.state.revision for group, one in replicas.items()} == before
+        with pytest.raises(Conflict, match="kvctl archive forget"):
+            await archives.report(report({1: 0}, "/more"))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(node.host.environment, "cluster_version", ClusterVersion("0.3.0"))
+            listed, refused = await asyncio.gather(
+                archives.all(), archives.report(report({1: 0})), return_exceptions=True
+            )
+        assert listed == []
+        assert isinstance(refused, Unavailable) and "0.4.0" in refused.message
+
+
+async def test_a_follower_reports_and_doctor_names_the_archive_until_it_is_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr(archive_reports, "FIRST_REPORT_SECONDS", 0)
+    audit = tmp_path / "audit.log"
+
+    async def findings():
+        return [one for one in diagnose(await gather(target)) if one.check == "archive_behind"]
+
+    async with LocalCluster(nodes=1, audit_log=audit) as cluster:
+        target = Target(tuple(cluster.endpoints))
+        follower = asyncio.create_task(report_ages(target, "s3://b/my archive/", 30, lambda: {1: 3_600.0}))
+        await cluster.until(cluster.nodes["n1"].admin.archives.all)
+        follower.cancel()
+        await asyncio.gather(follower, return_exceptions=True)
+        (finding,) = await findings()
+        assert finding.what == "the archive at s3://b/my archive is behind: the newest cut of default is 1h 0m old"
+        assert finding.next[-1].endswith("kvctl archive forget 's3://b/my archive'")
+        async with target.rest() as rest:
+            for location in "", "/a\n", "/\x1b", "x" * 300:
+                with pytest.raises(CommandFailed, match="location"):
+                    await rest.change(
+                        "POST", "/v1/archives", {"location": location, "interval_seconds": 1, "keyspaces": []}
+                    )
+            await rest.change("DELETE", "/v1/archives?location=s3://b/my%20archive")
+        assert await findings() == []
+    actions = [json.loads(line).get("action") for line in audit.read_text().splitlines()]
+    assert [one for one in actions if "archives" in str(one)] == ["DELETE /v1/archives"]
