@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import os
 import tarfile
 from pathlib import Path
 from typing import Self
 
 from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
+from kvstore.backup.encryption import Keys, encrypt
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.piece import PART, sync_folder
 from kvstore.storage.syscalls import sync_file
@@ -24,14 +26,15 @@ from kvstore.system.private_files import FILE_MODE, create_private
 SUFFIX = ".tar"
 
 
-def place_for(path: Path) -> BackupDirectory:
+def place_for(path: Path, keys: Keys | None = None) -> BackupDirectory:
     """Choose the destination type: a single file if the name ends in .tar, otherwise a directory."""
-    return ArchiveDirectory(path) if path.suffix == SUFFIX and not path.is_dir() else BackupDirectory(path)
+    kind = ArchiveDirectory if path.suffix == SUFFIX and not path.is_dir() else BackupDirectory
+    return kind(path, keys)
 
 
 class ArchiveDirectory(BackupDirectory):
-    def __init__(self, path: Path) -> None:
-        super().__init__(path.with_name(path.name + PART))
+    def __init__(self, path: Path, keys: Keys | None = None) -> None:
+        super().__init__(path.with_name(path.name + PART), keys)
         self._archive = path
 
     def __enter__(self) -> Self:
@@ -67,9 +70,9 @@ class ArchiveDirectory(BackupDirectory):
             with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as tar:
                 for piece in finished.pieces:
                     with (self.path / piece.file).open("rb") as source:
-                        tar.addfile(_member(piece.file, piece.file_bytes, finished), source)
+                        tar.addfile(_member(piece.file, os.fstat(source.fileno()).st_size, finished), source)
                     await asyncio.sleep(0)  # lets Ctrl-C cancel the task
-                text = manifest.encode(finished)
+                text = encrypt(manifest.encode(finished), MANIFEST, self.keys)
                 tar.addfile(_member(MANIFEST, len(text), finished), io.BytesIO(text))
             file.flush()
             sync_file(file.fileno())

@@ -5,6 +5,7 @@ Files end in .part until they are complete. manifest.json is written last and ma
 Invariant: only the lock holder writes to the directory.
 Invariant: unrelated files are never touched.
 Invariant: a piece is reused only after all its checksums are verified.
+Invariant: all files of a finished backup are encrypted with the same key, or none is.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Self
 
 from kvstore.backup import manifest
 from kvstore.backup.cover import overlap
+from kvstore.backup.encryption import KeyMismatch, Keys, key_id_of
 from kvstore.backup.files import MANIFEST, PIECE, BackupFiles
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
@@ -37,8 +39,9 @@ class DirectoryRefused(Exception):
 class BackupDirectory:
     """`with BackupDirectory(path) as folder:`. Raises DirectoryRefused."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, keys: Keys | None = None) -> None:
         self.path = path
+        self.keys = keys
         self._lock = ExitStack()
         self._next = 1
 
@@ -91,9 +94,9 @@ class BackupDirectory:
     ) -> list[PieceInfo]:
         """Return an earlier run's valid, recent pieces and delete the rest.
 
-        Raises DirectoryRefused if a piece belongs to another cluster.
+        Raises DirectoryRefused if a piece belongs to another cluster, or KeyMismatch.
         """
-        files = BackupFiles(self.path)
+        files = BackupFiles(self.path, self.keys)
         kept: list[PieceInfo] = []
         for path in sorted(self.path.iterdir()):
             shape = PIECE.fullmatch(path.name)
@@ -102,6 +105,8 @@ class BackupDirectory:
             self._next = max(self._next, int(shape[1]) + 1)
             try:
                 info = read_info(files, path.name)
+            except KeyMismatch as error:
+                raise type(error)(f"cannot resume the backup in {self.path}: {error}") from None
             except BackupDamaged as error:
                 on_dropped(f"fetching {path.name} again: {error}")
                 path.unlink()
@@ -110,6 +115,10 @@ class BackupDirectory:
                 raise DirectoryRefused(
                     f"{path} belongs to another cluster, {info.header.cluster}; choose another directory"
                 )
+            if self.keys is not None and key_id_of(files.read_stored(path.name)) != self.keys.ids[0]:
+                on_dropped(f"fetching {path.name} again: it is encrypted with an earlier key")
+                path.unlink()
+                continue
             too_old = now_ms - info.header.taken_ms > RESUME_MS_MAX
             if too_old or any(overlap(info.range, one.range) for one in kept):
                 on_dropped(f"fetching {path.name} again: it is {'too old' if too_old else 'a duplicate'}")
@@ -131,7 +140,7 @@ class BackupDirectory:
         """Finish the backup by writing its manifest."""
         self._drop_unlisted(finished)
         sync_folder(self.path)
-        manifest.write(self.path, finished)
+        manifest.write(self.path, finished, self.keys)
 
 
 @contextmanager

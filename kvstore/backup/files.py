@@ -16,6 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO
 
+from kvstore.backup.encryption import Keys, decrypt
 from kvstore.backup.frames import BackupDamaged
 from kvstore.base.limits import MIB
 
@@ -27,10 +28,15 @@ READ_BYTES = 1 * MIB
 class BackupFiles:
     """`path` is a directory or a tar file. It is not accessed until the first `read`."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, keys: Keys | None = None) -> None:
         self.path = path
+        self._keys = keys
 
     def read(self, name: str) -> Iterator[bytes]:
+        """Yield the plaintext in chunks. Raises BackupDamaged, KeyMismatch or OSError."""
+        return decrypt(self.read_stored(name), name, self._keys)
+
+    def read_stored(self, name: str) -> Iterator[bytes]:
         """Yield the file in chunks. Raises BackupDamaged for an invalid tar, or OSError."""
         if not self.path.is_file():
             with (self.path / name).open("rb", buffering=0) as file:

@@ -16,6 +16,7 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
+from kvstore.backup.encryption import Keys, encrypt
 from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
@@ -194,11 +195,11 @@ def encode(manifest: Manifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
 
 
-def write(folder: Path, manifest: Manifest) -> None:
+def write(folder: Path, manifest: Manifest, keys: Keys | None = None) -> None:
     """Write the manifest atomically. The rename completes the backup."""
     part = folder / (MANIFEST + PART)
     with create_private(part) as file:
-        file.write(encode(manifest))
+        file.write(encrypt(encode(manifest), MANIFEST, keys))
         file.flush()
         sync_file(file.fileno())
     part.rename(folder / MANIFEST)
@@ -206,7 +207,7 @@ def write(folder: Path, manifest: Manifest) -> None:
 
 
 def read(files: BackupFiles) -> Manifest:
-    """Read and validate the manifest, without checking the pieces. Raises BackupDamaged."""
+    """Read and validate the manifest, without checking the pieces. Raises BackupDamaged, KeyMismatch."""
     try:
         manifest = msgspec.json.decode(b"".join(files.read(MANIFEST)), type=Manifest)
     except FileNotFoundError:

@@ -15,6 +15,7 @@ from typing import IO, Self
 
 import msgspec
 
+from kvstore.backup.encryption import Encryptor, Keys
 from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import (
     Attributes,
@@ -49,7 +50,7 @@ class PieceInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A row of the manifest."""
 
     file: str
-    sha256: str
+    sha256: str  # like file_bytes, before encryption
     file_bytes: int
     records: int
     size: int  # bytes of keys and values as stored
@@ -169,10 +170,11 @@ class PieceCheck:
 class PieceWriter:
     """A context manager that writes one piece. Leaving it without calling `finish` deletes the file."""
 
-    def __init__(self, path: Path, *, compress: bool) -> None:
+    def __init__(self, path: Path, *, compress: bool, keys: Keys | None = None) -> None:
         self._path = path
         self._part = path.with_name(path.name + PART)
         self._file: IO[bytes] = create_private(self._part)
+        self._encryptor = Encryptor(self._file.write, path.name, keys)
         self._sha256 = hashlib.sha256()
         self._bytes = 0
         self._compressor = Compressor(enabled=compress)
@@ -201,13 +203,14 @@ class PieceWriter:
         return len(pairs)
 
     def _write(self, data: bytes) -> None:
-        self._file.write(data)
+        self._encryptor.write(data)
         self._sha256.update(data)
         self._bytes += len(data)
 
     def finish(self) -> PieceInfo:
         """Sync and rename the file. Raises BackupDamaged if the piece is incomplete."""
         info = self.check.info(self._path.name, self._sha256.hexdigest(), self._bytes)
+        self._encryptor.finish()
         self._file.flush()
         sync_file(self._file.fileno())
         self._file.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.backup import manifest
+from kvstore.backup.encryption import KeyMismatch, Tampered, Truncated
 from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
@@ -25,6 +26,7 @@ def verify(
     """Return the manifest (None if missing or corrupt) and a list of problems, empty for a valid backup.
 
     `advance(records, stored_bytes)` reports progress. Pass `known` if the manifest was already read.
+    Raises KeyMismatch.
     """
     try:
         found = known or manifest.read(files)
@@ -48,6 +50,8 @@ def _check_piece(files: BackupFiles, expected: PieceInfo, advance: Callable[[int
         found = reader.info()
     except FileNotFoundError:
         return f"{expected.file} is missing"
+    except (KeyMismatch, Tampered, Truncated) as error:  # the keys fit the manifest, so the piece is at fault
+        return str(error)
     except BackupDamaged as error:
         return f"{expected.file}: {error}"
     except OSError as error:

@@ -231,6 +231,8 @@ def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
 def _unhandled(error: Exception) -> CommandFailed:
     if isinstance(error, ModuleNotFoundError):
         return CommandFailed("UNSUPPORTED", f"this command needs the module {error.name}, which is not available here")
+    if (known := _storage_failure(error)) is not None:
+        return known
     if isinstance(error, UnicodeEncodeError):
         return CommandFailed("INVALID", f"{error.object!r} is not valid text", exit_code=failure.USAGE)
     if isinstance(error, OSError):
@@ -245,6 +247,18 @@ def _unhandled(error: Exception) -> CommandFailed:
         failed.message += "; the command may have taken effect"
         failed.exit_code = failure.UNKNOWN
     return failed
+
+
+def _storage_failure(error: Exception) -> CommandFailed | None:
+    from kvstore.archive.storage import StoreError  # deferred, to keep startup fast
+    from kvstore.backup.encryption import KeyMismatch
+    from kvstore.backup.frames import BackupDamaged
+
+    if isinstance(error, KeyMismatch):
+        return CommandFailed(error.code, str(error), hint=error.hint)
+    if isinstance(error, BackupDamaged | StoreError):
+        return CommandFailed("STORAGE" if isinstance(error, StoreError) else "DAMAGED", str(error))
+    return None
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

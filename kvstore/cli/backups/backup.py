@@ -16,6 +16,7 @@ import click
 from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
 from kvstore.backup.directory import BackupDirectory, DirectoryRefused
+from kvstore.backup.encryption import Keys
 from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
@@ -24,6 +25,7 @@ from kvstore.base.limits import MIB
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_run import BackupRun
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
+from kvstore.cli.backups.storage_options import encryption_option
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.reach import reach_all
@@ -73,8 +75,11 @@ def backup() -> None:
 )
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Back up only this keyspace's data. Repeatable.")
 @click.option("--no-compress", is_flag=True, help="Disable compression.")
+@encryption_option
 @kvctl_command
-async def take(target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...]) -> None:
+async def take(
+    target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...], keys: Keys | None
+) -> None:
     """Write a snapshot of each keyspace to the directory PATH, or to one file if PATH ends in .tar.
 
     PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
@@ -86,7 +91,7 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool, only:
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
     try:
-        with place_for(path) as folder:
+        with place_for(path, keys) as folder:
             async with target.rest(seconds=30.0) as rest:
                 scope = BackupScope(rest, only)
                 cluster = await scope.check()
@@ -167,14 +172,15 @@ def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int,
 
 @backup.command("verify", short_help="Check a backup's checksums and completeness.")
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
+@encryption_option
 @kvctl_command
-async def verify_command(target: Target, path: Path) -> None:
+async def verify_command(target: Target, path: Path, keys: Keys | None) -> None:
     """Check every checksum of a backup, and that no key range is missing.
 
     PATH is a backup directory or .tar file. No cluster is needed. Exits with 0 if the backup is valid; otherwise prints
     the problems and exits with 1.
     """
-    found, problems = checked(BackupFiles(path), "verifying")
+    found, problems = checked(BackupFiles(path, keys), "verifying")
     if target.json:
         print_json({"path": str(path), "sound": not problems, "problems": problems, **_summary(found)})
     else:

@@ -241,7 +241,7 @@ class BackupRun:
         if high != END:
             query += f"&end={quote_from_bytes(high, safe='')}"
         url = f"{endpoint}/v1/shards/{request.route.shard}/backup?{query}"
-        with PieceWriter(self._folder.new_piece(), compress=self._compress) as piece:
+        with PieceWriter(self._folder.new_piece(), compress=self._compress, keys=self._folder.keys) as piece:
             try:
                 async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
                     if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):

@@ -16,6 +16,9 @@ from urllib.parse import quote
 import msgspec
 
 from kvstore.backup.directory import SNAPSHOTS, BackupDirectory
+from kvstore.backup.encryption import KeyMismatch, encrypt
+from kvstore.backup.files import BackupFiles
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
@@ -44,13 +47,15 @@ class BackupSnapshots:
     def __init__(self, rest: Rest, folder: BackupDirectory) -> None:
         self._rest = rest
         self._file = folder.path / SNAPSHOTS
+        self._keys = folder.keys
         self._taking = asyncio.Lock()
         self._tokens: dict[int, SnapshotToken] = {}
         self._paths: dict[int, str] = {}  # of the keyspaces that this run has begun
         self.problems: dict[int, str] = {}  # why a keyspace is read per shard
-        with suppress(FileNotFoundError, ValueError, msgspec.MsgspecError, Invalid):
-            saved = msgspec.json.decode(self._file.read_bytes(), type=dict[int, str])
-            self._tokens = {number: SnapshotToken.decode(text) for number, text in saved.items()}
+        with suppress(FileNotFoundError, ValueError, msgspec.MsgspecError, Invalid, BackupDamaged, KeyMismatch):
+            text = b"".join(BackupFiles(folder.path, folder.keys).read(SNAPSHOTS))
+            saved = msgspec.json.decode(text, type=dict[int, str])
+            self._tokens = {number: SnapshotToken.decode(token) for number, token in saved.items()}
 
     async def position(self, number: int, name: str, *, has_pieces: bool) -> Position | None:
         """The moment at which to read the keyspace, or None. The first call takes the snapshot."""
@@ -76,8 +81,9 @@ class BackupSnapshots:
             await asyncio.sleep(PAUSE_SECONDS)
         self._tokens[number] = SnapshotToken.decode(taken["snapshot"])
         self._file.unlink(missing_ok=True)
+        text = msgspec.json.encode({number: token.encode() for number, token in self._tokens.items()})
         with create_private(self._file) as file:
-            file.write(msgspec.json.encode({number: token.encode() for number, token in self._tokens.items()}))
+            file.write(encrypt(text, SNAPSHOTS, self._keys))
 
     async def keep_renewing(self) -> None:
         while True:
