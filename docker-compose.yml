@@ -4,6 +4,7 @@
 #   docker compose build n1                  build the image; Compose 1.29 would try to pull it
 #   docker compose up -d                     start n1, n2 and n3 in three zones; dashboard at http://localhost:7001
 #   docker compose --profile five up -d      add n4 and n5
+#   docker compose --profile archive up -d   add a follower that archives to a volume; see docs/archive.md
 #   docker compose exec n1 kvctl status      once the nodes have started, after a few seconds
 #   docker compose down                      stop the cluster; add -v to delete its data
 #
@@ -93,6 +94,16 @@ services:
     ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7005:7005"]
     volumes: ["n5:/var/lib/kvstore"]
 
+  archive:
+    <<: *node
+    profiles: [archive]
+    entrypoint: [kvctl]
+    command: [archive, follow, /var/lib/kvstore/archive]
+    environment: {KVCTL_ENDPOINTS: "n1:7001,n2:7002,n3:7003", TMPDIR: /var/lib/kvstore}
+    secrets: []  # it is a client, not a member
+    healthcheck: {disable: true}  # the cluster monitors it: KvstoreArchiveBehind
+    volumes: ["archive:/var/lib/kvstore"]
+
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
@@ -129,6 +140,7 @@ volumes:
   n3:
   n4:
   n5:
+  archive:
   prometheus:
   grafana:
 

@@ -26,6 +26,7 @@ services:
   n3: *secure
   n4: *secure
   n5: *secure
+  archive: *secure
   prometheus:
     command:
       - --config.file=/etc/prometheus/prometheus.secure.yml

@@ -132,6 +132,23 @@ def test_the_override_with_tls_and_authentication(compose, command):
         kv.get("key")
 
 
+def test_the_follower_archives_a_secure_cluster(compose):
+    make_credentials(compose, "n1,n2,n3")
+    compose.environment |= {
+        "COMPOSE_FILE": "docker-compose.yml:deploy/compose.secure.yml",
+        "COMPOSE_PROFILES": "archive",
+    }
+    compose("build", "n1", seconds=BUILD_SECONDS_MAX)
+    compose("up", "-d", *FOUNDERS)
+    compose.wait_healthy(FOUNDERS)
+    compose.exec("n1", "kvctl", "put", "key", "value")
+    compose("up", "-d", "archive")
+    wait = "until kvctl archive list /var/lib/kvstore/archive | grep default; do sleep 1; done"
+    compose("exec", "-T", "archive", "sh", "-c", wait)
+    compose.exec("archive", "kvctl", "restore", "/var/lib/kvstore/archive", "--only", "default", "--as", "copy")
+    assert compose.exec("n2", "kvctl", "--keyspace", "copy", "get", "key").strip() == "value"
+
+
 def test_the_kubernetes_pods_form_a_cluster(compose):
     """Runs the StatefulSet's container, with its command, variables and DNS names, as four Compose services."""
     secrets = make_credentials(compose, "*.kvstore.test.svc")

@@ -26,7 +26,7 @@ NODES = (*FOUNDERS, *JOINERS)
 KEYS_OF_BOTH = {  # of a service, that 1.29 and v2 know and mean alike
     "image", "build", "init", "restart", "stop_grace_period", "read_only", "cap_drop", "security_opt", "secrets",
     "healthcheck", "logging", "hostname", "environment", "ports", "volumes", "profiles", "command", "depends_on",
-    "pull_policy",
+    "pull_policy", "entrypoint",
 }  # fmt: skip
 
 
@@ -63,7 +63,8 @@ def test_each_node_has_an_address_a_volume_a_health_check_and_the_secret() -> No
         assert environment["KVSTORE_CLUSTER_SECRET_FILE"] == "/run/secrets/cluster"
         assert node["read_only"] and node["cap_drop"] == ["ALL"]
     assert len(ports) == len(NODES)
-    assert all(port.startswith("${KVSTORE_PUBLISH:-127.0.0.1}:") for one in found.values() for port in one["ports"])
+    published = [port for one in found.values() for port in one.get("ports", ())]
+    assert all(port.startswith("${KVSTORE_PUBLISH:-127.0.0.1}:") for port in published)
 
 
 def test_three_nodes_and_by_a_profile_five_in_three_zones() -> None:
@@ -105,6 +106,26 @@ def test_an_overlay_prints_the_commands_of_the_manual(overlay, page):
     comments = re.findall(r"^#   (.*)$", (ROOT / f"deploy/compose.{overlay}.yml").read_text(), re.MULTILINE)
     assert comments == printed(page).splitlines()
     assert f"export COMPOSE_FILE=docker-compose.yml:deploy/compose.{overlay}.yml" in comments
+
+
+@pytest.mark.parametrize("command", generations(), ids=" ".join)
+@pytest.mark.parametrize("secure", [False, True])
+def test_the_follower_is_a_confined_client_with_a_volume_of_its_own(command, secure):
+    files = ["-f", str(FILE), *(("-f", "deploy/compose.secure.yml") if secure else ())]
+    said = subprocess.run(
+        [*command, *files, "--profile", "archive", "config"],
+        capture_output=True, text=True, timeout=60, check=True, cwd=ROOT,
+    )  # fmt: skip
+    found = yaml.safe_load(said.stdout)["services"]
+    follower, node = found["archive"], found["n1"]
+    assert follower["profiles"] == ["archive"]
+    assert follower["entrypoint"] + follower["command"] == ["kvctl", "archive", "follow", "/var/lib/kvstore/archive"]
+    assert services()["archive"]["volumes"] == ["archive:/var/lib/kvstore"]
+    assert len(follower["volumes"]) == len(node["volumes"])
+    for name in "KVCTL_ENDPOINTS", "KVCTL_CA_FILE", "KVCTL_TOKEN_FILE":
+        assert follower["environment"].get(name) == node["environment"].get(name)
+    assert follower["read_only"] and follower["cap_drop"] == ["ALL"]
+    assert not follower.get("secrets") and not follower.get("ports")
 
 
 def test_what_is_mounted_is_there() -> None:

@@ -1,7 +1,4 @@
-"""The systemd unit: systemd takes it, it guards what it says to guard, and what it runs exists.
-
-Method: the file is read; where there is a systemd-analyze, that judges a copy whose command is one of this machine.
-"""
+"""The systemd units are valid and hardened, and their commands exist."""
 
 from __future__ import annotations
 
@@ -9,18 +6,25 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from string import Template
 
 import pytest
 
+from kvstore.cli import failure
+from kvstore.cli.main import kvctl
 from kvstore.cli.server.settings import SETTINGS
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "kvstore.service"
+FOLLOWER_UNIT = UNIT.with_name("kvstore-archive.service")
 PROGRAM = "/opt/kvstore/bin/kvstore"
 EXPOSURE_MAX = 2.5  # of 10; systemd calls less than 3 "OK" or better
 needs_systemd = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="systemd-analyze is not here (Debian: apt-get install systemd)"
 )
+
+
+each_unit = pytest.mark.parametrize("unit", [UNIT, FOLLOWER_UNIT], ids=lambda unit: unit.stem)
 
 
 def analyze(*arguments: str) -> str:
@@ -40,16 +44,32 @@ def test_its_command_and_what_it_says_of_exit_codes_fit_the_program() -> None:
     assert "${CREDENTIALS_DIRECTORY}/secret" in command
 
 
+def test_the_followers_command_takes_the_example_settings(tmp_path: Path) -> None:
+    text = FOLLOWER_UNIT.read_text().replace("/run/credentials/kvstore-archive.service", str(tmp_path))
+    (tmp_path / "archive_key").write_text("ab" * 32)
+    settings = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
+    (command,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
+    program, group, name, *arguments = Template(command).substitute(settings).split()
+    assert Path(program).name == "kvctl"
+    root = kvctl.make_context("kvctl", [group])
+    follow = kvctl.get_command(root, group).get_command(root, name)
+    assert follow.make_context(name, arguments, parent=root).params["url"] == settings["ARCHIVE_URL"]
+    assert {one for one in settings if one.startswith("KVCTL_")} <= {option.envvar for option in kvctl.params}
+    assert f"RestartPreventExitStatus={failure.USAGE}\n" in text
+
+
 @needs_systemd
-def test_systemd_takes_it_without_a_complaint(tmp_path: Path) -> None:
-    copy = tmp_path / "kvstore.service"
-    copy.write_text(UNIT.read_text().replace(PROGRAM, "/bin/true"))
+@each_unit
+def test_systemd_takes_it_without_a_complaint(unit: Path, tmp_path: Path) -> None:
+    copy = tmp_path / unit.name
+    copy.write_text(re.sub(r"/opt/kvstore/bin/\w+", "/bin/true", unit.read_text()))
     assert analyze("verify", "--man=no", str(copy)) == ""
 
 
 @needs_systemd
-def test_it_is_hardened() -> None:
-    said = analyze("security", "--offline=yes", "--no-pager", str(UNIT))
-    found = re.search(r"Overall exposure level for kvstore.service: ([\d.]+)", said)
+@each_unit
+def test_it_is_hardened(unit: Path) -> None:
+    said = analyze("security", "--offline=yes", "--no-pager", str(unit))
+    found = re.search(rf"Overall exposure level for {unit.name}: ([\d.]+)", said)
     assert found is not None, said
     assert float(found[1]) <= EXPOSURE_MAX, said
