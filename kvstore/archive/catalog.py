@@ -1,0 +1,301 @@
+"""Reads an archive's manifests: what can be restored, and from which files.
+
+Every method blocks, and may raise StoreError, KeyMismatch or BackupDamaged. Finding a cut by time reads a logarithmic
+number of manifests, and listing ranges a few per base.
+
+Invariant: a chain is returned only if every manifest in it belongs to this archive and links to the one before.
+Invariant: a time inside a gap resolves to nothing.
+Invariant: files below a series' floor are ignored: they are being pruned, or a superseded follower wrote them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final
+
+from kvstore.archive import cuts
+from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, D, IdleRecord, KeyspaceInfo
+from kvstore.archive.storage import Store
+from kvstore.backup.frames import BackupDamaged
+from kvstore.base.times import format_ms
+
+IDLE_READS_MAX: Final = 5  # a follower may replace the record between listing and reading
+
+Chain = tuple[Cut, ...]
+"""A base, then its increments in order. The last one is the cut that it restores."""
+
+
+class NotRestorable(Exception):
+    """The archive does not have the keyspace, or not at that time."""
+
+
+class NoArchive(NotRestorable):
+    """The store holds no archive."""
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    """The files of a series at the time of a listing."""
+
+    id: str
+    floor: int  # the first number that has not been pruned
+    last: int  # below `floor` if the series is empty
+    merged: tuple[int, ...]  # the numbers that have a merged base, ascending
+
+    @property
+    def numbers(self) -> range:
+        return range(self.floor, self.last + 1)
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """A restorable range: from a cut to the last time at which the keyspace's contents are known."""
+
+    keyspace: KeyspaceInfo
+    first: int  # numbers of cuts
+    last: int
+    from_ms: int
+    to_ms: int
+    ended: str = ""  # why the series ends here, such as "deleted"
+    gap: Gap | None = None  # what follows it
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a follower can extend it."""
+        return not self.ended and self.gap is None
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    from_ms: int
+    to_ms: int
+    reason: str
+
+
+class Archive:
+    """Caches only the archive's id, so one object may follow a growing archive, from several threads."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+
+    @cached_property
+    def id(self) -> str:
+        return self.cluster_at().archive
+
+    # -- files
+
+    def series_ids(self) -> list[str]:
+        """Of the keyspaces, including those that are deleted, or have only pieces so far."""
+        found = (cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name) for name in self.store.list())
+        return sorted({match["series"] for match in found if match} - {CLUSTER})
+
+    def series(self, series: str) -> Series:
+        # In this order, whatever a concurrent prune hides from the first listings is below the floor.
+        merged, numbers, floor = self._numbers("bases", series), self._numbers("cuts", series), self.floor(series)
+        last = max(numbers + merged + [floor - 1])
+        return Series(series, floor, last, tuple(number for number in merged if number >= floor))
+
+    def floor(self, series: str) -> int:
+        return max([1, *self._numbers("pruned", series)])
+
+    def _numbers(self, folder: str, series: str) -> list[int]:
+        found = map(cuts.NUMBERED.fullmatch, self.store.list(f"{folder}/{series}/"))
+        return [int(match["number"]) for match in found if match]
+
+    def cut(self, series: str, number: int, *, merged: bool = False) -> Cut:
+        """One manifest, checked in itself but not against its neighbours."""
+        name = (cuts.base_name if merged else cuts.cut_name)(series, number)
+        cut = self._read(name, Cut)
+        if cut.archive != self.id:
+            raise BackupDamaged(f"{name} belongs to another archive")
+        if (cut.keyspace.series, cut.number) != (series, number) or (merged and cut.kind != "base"):
+            raise BackupDamaged(f"{name} holds another manifest: {cut.kind} {cut.number} of {cut.keyspace.series}")
+        if problem := cuts.problem_of(cut):
+            raise BackupDamaged(f"{name}: {problem}")
+        return cut
+
+    def cluster_manifest(self, number: int) -> ClusterManifest:
+        name = cuts.cut_name(CLUSTER, number)
+        manifest = self._read(name, ClusterManifest)
+        if manifest.number != number:
+            raise BackupDamaged(f"{name} holds manifest {manifest.number}")
+        return manifest
+
+    def idle_record(self) -> IdleRecord | None:
+        for _ in range(IDLE_READS_MAX):
+            names = [name for name in self.store.list("idle/") if cuts.IDLE.fullmatch(name)]
+            if not names:
+                break
+            try:
+                record = cuts.decode(self._bytes(names[-1]), IdleRecord, names[-1])
+            except FileNotFoundError:
+                continue
+            if record.archive != self.id:
+                raise BackupDamaged(f"{names[-1]} belongs to another archive")
+            return record
+        return None
+
+    def _read(self, name: str, kind: type[D]) -> D:
+        try:
+            return cuts.decode(self._bytes(name), kind, name)
+        except FileNotFoundError:
+            raise BackupDamaged(f"{name} is missing") from None
+
+    def _bytes(self, name: str) -> bytes:
+        data = bytearray()
+        for block in self.store.read(name):
+            data += block
+            if len(data) > cuts.DOCUMENT_BYTES_MAX:
+                raise BackupDamaged(f"{name} is too large for a manifest")
+        return bytes(data)
+
+    # -- credentials, limits and settings
+
+    def cluster_at(self, time_ms: int | None = None) -> ClusterManifest:
+        """The manifest in force at the time (by default the newest), or else the oldest. Raises NoArchive."""
+        numbers = self.series(CLUSTER).numbers
+        if not numbers:
+            if self.store.list("cuts/") or self.store.list("pruned/"):
+                raise BackupDamaged(f"cuts/{CLUSTER}/ is missing")
+            raise NoArchive("there is no archive at this location")
+        if time_ms is None:
+            return self.cluster_manifest(numbers[-1])
+        later = bisect_right(numbers, time_ms, key=lambda number: self.cluster_manifest(number).time_ms)
+        manifest = self.cluster_manifest(numbers[max(0, later - 1)])
+        if manifest.archive != self.id:
+            raise BackupDamaged(f"{cuts.cut_name(CLUSTER, manifest.number)} belongs to another archive")
+        return manifest
+
+    # -- restorable ranges
+
+    def spans(self) -> list[Span]:
+        """Of all keyspaces, by name and time. Raises NoArchive."""
+        self.cluster_at()
+        idle = self.idle_record()
+        found = [span for series in self.series_ids() for span in self.spans_of(self.series(series), idle)]
+        return sorted(found, key=lambda span: (span.keyspace.name, span.from_ms))
+
+    def spans_of(self, series: Series, idle: IdleRecord | None = None) -> list[Span]:
+        """Oldest first."""
+        spans: list[Span] = []
+        following: Cut | None = None  # the end or base after the cuts in hand
+        number = series.last
+        while number >= series.floor:
+            last = self.cut(series.id, number)
+            if last.kind == "end":
+                following, number = last, number - 1
+                continue
+            first = self.cut(series.id, max(last.base, series.floor))
+            span = Span(last.keyspace, first.number, last.number, first.time_ms, last.time_ms)
+            if following is None:
+                idle_at, until_ms = idle.unchanged.get(series.id, (0, 0)) if idle else (0, 0)
+                spans.append(replace(span, to_ms=max(span.to_ms, until_ms)) if idle_at == number else span)
+            elif following.kind == "base" and following.gap_from_ms is None:
+                spans[-1] = replace(spans[-1], first=span.first, from_ms=span.from_ms)
+            else:
+                spans.append(_closed(span, following))
+            following, number = first, first.number - 1
+        return spans[::-1]
+
+    def keyspaces(self, time_ms: int | None = None) -> list[str]:
+        """The names of the keyspaces that existed at the time, or of those that have not ended, even within a gap."""
+        grace_ms = self.cluster_at().grace_ms
+        lives: dict[str, tuple[int, Span]] = {}
+        for span in self.spans():
+            lives[span.keyspace.series] = lives.get(span.keyspace.series, (span.from_ms,))[0], span
+        if time_ms is None:
+            return sorted({span.keyspace.name for _, span in lives.values() if not span.ended})
+        names = {
+            span.keyspace.name
+            for from_ms, span in lives.values()
+            if from_ms <= time_ms and (not span.ended or time_ms <= (span.gap or span).to_ms)
+        }
+        if not names:
+            _span_at([span for _, span in lives.values()], time_ms, grace_ms, "the archive")
+        return sorted(names)
+
+    # -- chains
+
+    def resolve(self, keyspace: str, time_ms: int | None = None) -> Chain:
+        """The chain of the last cut at or before the time, by default the newest. Raises NotRestorable."""
+        spans = [span for span in self.spans() if span.keyspace.name == keyspace]
+        if not spans:
+            raise NotRestorable(f"the archive has no cut of keyspace {keyspace!r}")
+        if time_ms is None:
+            return self.chain(self.series(spans[-1].keyspace.series), spans[-1].last)
+        span = _span_at(spans, time_ms, self.cluster_at().grace_ms, f"keyspace {keyspace!r}")
+        series, numbers = span.keyspace.series, range(span.first, span.last + 1)
+        later = bisect_right(numbers, time_ms, key=lambda number: self.cut(series, number).time_ms)
+        return self.chain(self.series(series), numbers[later - 1])
+
+    def chain(self, series: Series, number: int) -> Chain:
+        """The shortest chain that restores the cut. Raises NotRestorable if that is pruned or an end."""
+        if number not in series.numbers or (cut := self.cut(series.id, number)).kind == "end":
+            raise NotRestorable(f"series {series.id} has no cut {number}")
+        chain = [cut]
+        while cut.kind != "base":
+            if cut.number in series.merged:
+                chain[-1] = self.merged_base(cut)
+                break
+            if cut.number == series.floor:
+                raise BackupDamaged(f"{cuts.base_name(series.id, cut.number)} is missing")
+            earlier = self.cut(series.id, cut.number - 1)
+            check_link(earlier, cut)
+            chain.append(cut := earlier)
+        return tuple(reversed(chain))
+
+    def merged_base(self, cut: Cut) -> Cut:
+        """The merged base that stands for the cut."""
+        base = self.cut(cut.keyspace.series, cut.number, merged=True)
+        if (base.previous, base.time_ms, base.snapshot) != (cut.checksum, cut.time_ms, cut.snapshot):
+            raise BackupDamaged(f"{cuts.base_name(cut.keyspace.series, cut.number)} was made from another cut")
+        return base
+
+    def bases(self, series: Series) -> Iterator[Cut]:
+        """Those read from the cluster and the merged ones, newest first."""
+        number = series.last
+        while number >= series.floor:
+            read = self.cut(series.id, number).base
+            for merged in reversed(series.merged):
+                if read < merged <= number:
+                    yield self.merged_base(self.cut(series.id, merged))
+            if read >= series.floor:
+                yield self.cut(series.id, read)
+            number = read - 1
+
+
+def check_link(earlier: Cut, later: Cut) -> None:
+    """Raises BackupDamaged unless these are consecutive manifests of a series."""
+    continues = later.kind == "base" or (earlier.kind != "end" and earlier.base == later.base)
+    if later.previous != earlier.checksum or later.time_ms <= earlier.time_ms or not continues:
+        name = cuts.cut_name(later.keyspace.series, later.number)
+        raise BackupDamaged(f"{name} does not follow the manifest before it")
+
+
+def _closed(span: Span, following: Cut) -> Span:
+    ended = following.reason if following.kind == "end" else ""
+    if following.gap_from_ms is None:
+        return replace(span, to_ms=following.time_ms - 1, ended=ended)
+    gap = Gap(following.gap_from_ms, following.time_ms, following.reason)
+    return replace(span, to_ms=gap.from_ms, ended=ended, gap=gap)
+
+
+def _span_at(spans: list[Span], time_ms: int, grace_ms: int, subject: str) -> Span:
+    """The span that covers the time. An open one also covers the wait for its next cut."""
+    if not spans:
+        raise NotRestorable(f"{subject} has no cut yet")
+    begun = [span for span in spans if span.from_ms <= time_ms]
+    if not begun:
+        oldest = format_ms(min(span.from_ms for span in spans))
+        raise NotRestorable(f"the time is before the oldest cut of {subject}, {oldest}")
+    span = max(begun, key=lambda one: one.from_ms)
+    if time_ms <= span.to_ms + (grace_ms if span.is_open else 0):
+        return span
+    if span.gap is not None and time_ms < span.gap.to_ms:
+        between = f"from {format_ms(span.gap.from_ms)} to {format_ms(span.gap.to_ms)}"
+        raise NotRestorable(f"{subject} has a gap {between}: {span.gap.reason}")
+    cause = f" ({span.ended})" if span.ended else ""
+    raise NotRestorable(f"{subject} can be restored only up to {format_ms(span.to_ms)}{cause}")

@@ -1,0 +1,50 @@
+"""What a follower needs from a cluster. kvctl implements it over REST, and the simulator over its own network."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from kvstore.archive.cuts import KeyspaceInfo
+from kvstore.backup.frames import Frame
+from kvstore.base.policy_document import PolicyDocument
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    cluster: str
+    keyspaces: tuple[KeyspaceInfo, ...]  # all that the caller may see
+
+
+@dataclass(frozen=True, slots=True)
+class PieceRequest:
+    keyspace: KeyspaceInfo
+    start: bytes  # user keys
+    end: bytes  # b"" = the end of the keyspace
+    revision: int
+    since: int | None  # None for a base
+
+
+class Cluster(Protocol):
+    """Every call ends within a timeout. Compacted means that a snapshot or its history is lost for good.
+
+    The follower retries after any other KVError.
+    """
+
+    async def survey(self) -> Survey: ...
+
+    async def configuration(self) -> tuple[dict[str, Any], PolicyDocument]:
+        """The settings that differ from their defaults, and the credentials and limits."""
+
+    async def take(self, keyspace: str, ttl_ms: int) -> str:
+        """Take a cut, and return its snapshot token."""
+
+    async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
+        """A TTL of 0 releases the snapshot."""
+
+    async def changed(self, keyspace: str, snapshot: str) -> bool:
+        """False only if no key, TTL or lease changed between the cut and this call."""
+
+    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+        """The frames of one piece, which begins at `request.start` and may end early. May raise BackupDamaged."""
