@@ -4,7 +4,7 @@
 # To use another base image with Python 3.11 or newer: --build-arg PYTHON_IMAGE=...
 ARG PYTHON_IMAGE=python:3.11-slim
 
-# The locked dependencies, with the etcd extra (make lock). A change to the code does not rebuild this layer.
+# The locked dependencies, with the etcd and s3 extras (make lock). A change to the code does not rebuild this layer.
 FROM ${PYTHON_IMAGE} AS dependencies
 WORKDIR /build
 RUN python3 -m venv --without-pip /opt/kvstore

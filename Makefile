@@ -152,7 +152,7 @@ bugs: $(VENV)/installed-test
 lock: $(VENV)/installed
 	$(BIN)/python -m pip install --quiet --editable '.[dev]'
 	$(BIN)/uv pip compile --quiet --upgrade --python-version 3.11 --python-platform linux --custom-compile-command 'make lock' \
-	  --extra etcd --output-file deploy/docker/requirements.lock pyproject.toml
+	  --extra etcd --extra s3 --output-file deploy/docker/requirements.lock pyproject.toml
 
 clean:
 	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,0 +1,63 @@
+"""`kvctl archive rekey`."""
+
+from __future__ import annotations
+
+import functools
+
+import click
+
+from kvstore.archive.rekey import rekey_file
+from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.frames import BackupDamaged
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import Progress
+from kvstore.cli.render import counted, print_json
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.threads import in_daemon_thread
+
+
+@click.command("rekey", short_help="Encrypt an archive again with the first key.")
+@click.argument("url")
+@storage_options
+@kvctl_command
+async def rekey(target: Target, url: str, storage: Storage) -> None:
+    """Encrypt every file of the archive at URL with the first key of --encryption-key-file.
+
+    Restart the follower with that key file first. Afterwards the archive needs no other key. Safe to interrupt and
+    rerun. No cluster is needed.
+    """
+    keys = storage.keys
+    if keys is None:
+        raise click.UsageError("rekey needs --encryption-key-file, with the new key first and the old ones below it")
+    backend = storage.backend(url)
+    names = await in_daemon_thread(backend.list)
+    if not names:
+        raise CommandFailed("INVALID", f"{url} holds no archive")
+    problems: list[KeyMismatch | BackupDamaged] = []
+
+    async def convert(name: str) -> bool:
+        try:
+            return await in_daemon_thread(functools.partial(rekey_file, backend, name, keys))
+        except (KeyMismatch, BackupDamaged) as error:  # one bad file must not keep the others on an old key
+            problems.append(error.with_traceback(None))
+            return False
+
+    changed = 0
+    with Progress("encrypting", total_bytes=None) as progress:
+        for name in names:
+            changed += await convert(name)
+            progress.advance(keys=1, position=0)
+    added = sorted(set(await in_daemon_thread(backend.list)) - set(names))
+    if any([await convert(name) for name in added]):
+        hint = "restart the follower with this key file, then run the command again"
+        raise CommandFailed("REFUSED", "a follower still encrypts with an earlier key", hint=hint)
+    if problems:
+        first = problems[0]
+        code = first.code if isinstance(first, KeyMismatch) else "DAMAGED"
+        message = f"{counted(len(problems), 'file')} of {len(names):,} could not be converted: {first}"
+        raise CommandFailed(code, message, fields={"problems": [str(one) for one in problems]})
+    if target.json:
+        print_json({"url": url, "key": keys.ids[0], "files": len(names), "changed": changed})
+    else:
+        click.echo(f"{url} needs only key {keys.ids[0]}: {changed:,} of {counted(len(names), 'file')} encrypted again")
