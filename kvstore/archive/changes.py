@@ -4,20 +4,17 @@ Changes are held in memory up to a limit, and then written to a temporary file a
 
 Invariant: memory holds about `memory_bytes` of changes, plus one block per run.
 Invariant: fewer than FAN_IN runs exist per level, so open files grow with the logarithm of the data.
-Invariant: a temporary file is encrypted under a key that exists only in memory, and is gone when the process ends.
 """
 
 from __future__ import annotations
 
 import heapq
-import tempfile
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from operator import itemgetter
 
-import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
+from kvstore.archive.scratch import Scratch
+from kvstore.archive.scratch import ScratchFailed as ScratchFailed
 from kvstore.base.limits import KIB, MIB
 
 Row = tuple[bytes, bytes, int, int]
@@ -29,15 +26,6 @@ BLOCK_BYTES = 128 * KIB
 FAN_IN = 16
 
 _key_of = itemgetter(0)
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Row]).decode
-
-
-class ScratchFailed(Exception):
-    """A temporary file cannot be written or read. This says nothing about the archive."""
-
-    def __init__(self, cause: str) -> None:
-        super().__init__(f"cannot use a temporary file (TMPDIR chooses the directory): {cause}")
 
 
 def newest(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
@@ -115,43 +103,16 @@ class _Run:
 
     def __init__(self, rows: Iterable[Row], *, level: int) -> None:
         self.level = level
-        self._cipher = AESGCM(AESGCM.generate_key(256))
-        self._sizes: list[int] = []  # of the blocks
+        self._file = Scratch(list[Row])
         try:
-            self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - open until `close`
-        except OSError as error:
-            raise ScratchFailed(error.strerror or str(error)) from None
-        try:
-            self._write(rows)
+            for block in blocks_of(rows, BLOCK_BYTES, BLOCK_BYTES // ROW_OVERHEAD_BYTES):
+                self._file.write(block)
         except BaseException:
             self.close()
             raise
 
-    def _write(self, rows: Iterable[Row]) -> None:
-        for block in blocks_of(rows, BLOCK_BYTES, BLOCK_BYTES // ROW_OVERHEAD_BYTES):
-            data = self._cipher.encrypt(_nonce(len(self._sizes)), _encode(block), None)
-            self._sizes.append(len(data))
-            try:
-                while data:
-                    data = data[self._file.write(data) :]
-            except OSError as error:
-                raise ScratchFailed(error.strerror or str(error)) from None
-
     def __iter__(self) -> Iterator[Row]:
-        offset = 0
-        for number, size in enumerate(self._sizes):
-            try:
-                self._file.seek(offset)
-                rows = _decode(self._cipher.decrypt(_nonce(number), self._file.read(size), None))
-            except (OSError, InvalidTag) as error:
-                raise ScratchFailed(str(error) or "it was changed") from None
-            offset += size
-            yield from rows
+        return chain.from_iterable(self._file)
 
     def close(self) -> None:
         self._file.close()
-
-
-def _nonce(block: int) -> bytes:
-    """Unique, because each run has its own key."""
-    return block.to_bytes(12)
