@@ -1,0 +1,256 @@
+"""`kvctl rewind`: the preview, the confirmation and the result. Read rewind_plan.py first.
+
+Invariant: nothing is written before the absolute time has been printed, so that any run can be repeated.
+Invariant: the exit code is 1 only if nothing was written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import Iterator
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.archive.catalog import NotRestorable
+from kvstore.archive.scratch import ScratchFailed
+from kvstore.base.errors import KVError, QuotaExceeded
+from kvstore.base.times import format_ms, to_ms
+from kvstore.cli import failure
+from kvstore.cli.backups.rewind_past import Past, from_archive, from_history
+from kvstore.cli.backups.rewind_plan import ACTIONS, SKIPS, Plan, Selection, present_states
+from kvstore.cli.backups.rewind_run import Rewind
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.durations import parse_time
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.keys.data import check_range, range_options
+from kvstore.cli.progress import Progress
+from kvstore.cli.records import field, readable, shortened
+from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.threads import in_daemon_thread
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+DESCRIBE_SECONDS = 3.0
+HISTORY_WARNING_SECONDS = 300
+SAMPLE_WIDTH = 100
+LISTED_MAX = 1_000  # skipped keys in the JSON output
+_DONE = {"revive": "revived", "overwrite": "overwritten", "delete": "deleted"}
+_SKIPPED = {
+    "kept": "existing, because of --deleted-only",
+    "expired": "whose TTL or lease would have ended by now",
+    "leased": "with a lease; --include-leased selects them",
+    "workflows": "of workflows; --include-workflows selects them",
+}
+
+
+@click.command(
+    epilog="Exit codes: 0 done, 1 declined or failed with nothing written, 4 done except for keys that changed "
+    "after the preview or were refused, 5 stopped part-way. After 5 or an interruption, repeat the command with the "
+    "time that it printed.\n\n"
+    '\b\nExamples:\n  kvctl rewind --prefix order/ --to "5m ago" --deleted-only\n'
+    "  kvctl rewind --prefix order/ --to 2026-03-01T14:05:00Z --from s3://backups/prod --dry-run"
+)
+@range_options
+@click.option("--all", "all_keys", is_flag=True, help="Rewind every key of the keyspace.")
+@click.option("--to", required=True, type=parse_time, metavar="TIME", help='RFC 3339, or such as "20m ago".')
+@click.option("--from", "url", metavar="URL", help="Read the past from this archive. [the shards' history]")
+@click.option("--deleted-only", is_flag=True, help="Only revive missing keys; overwrite and delete nothing.")
+@click.option("--include-leased", is_flag=True, help="Also rewind keys that had or have a lease.")
+@click.option("--include-workflows", is_flag=True, help="Also rewind workflows/, which can make steps run again.")
+@click.option("--dry-run", is_flag=True, help="Only print the preview.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@storage_options
+@kvctl_command
+async def rewind(
+    target: Target, to: datetime, url: str | None, storage: Storage, dry_run: bool, yes: bool, **flags: Any
+) -> None:
+    """Return a range of keys to an earlier time.
+
+    Prints a preview, asks, and then writes the difference as ordinary conditional writes. Each key is atomic, but the
+    command as a whole is not. A key that changes after the preview is reported and skipped.
+    """
+    start, end = _range(*(flags.pop(name) for name in ("prefix", "start", "end", "all_keys")))
+    if url is None and storage.keys is not None:
+        note("warning: without --from, the encryption key is not used")
+    if not (yes or dry_run or sys.stdin.isatty()):
+        raise click.UsageError("there is no terminal to confirm on: check with --dry-run, and then pass --yes")
+    async with target.client() as client:
+        with Plan(client, Selection(**flags)) as plan:
+            with _previewing(target), Progress("comparing") as progress:
+                await client.scan_page(start=start, end=end, limit=1, keys_only=True)  # fails early without access
+                keyspace = await _describe(target)
+                if url is None:
+                    past = from_history(client, start, end, to)
+                else:
+                    past = await from_archive(storage.open(url), target.keyspace, start, end, to)
+                await plan.compare(past.states, present_states(client, start, end), progress)
+            asks = bool(plan.writes) and not (yes or dry_run)
+            for line in _preview(target, past, plan, to) if asks or not target.json else ():
+                click.echo(line, err=target.json or (asks and not sys.stdout.isatty()))
+            for warning in _warnings(keyspace, past, plan, client.time()):
+                note(f"warning: {warning}")
+            document = _preview_json(target, past, plan, dry_run=dry_run)
+            if asks:
+                await _confirm(f"Write {counted(plan.writes, 'change')}?")
+            if not dry_run:
+                await _write(target, client, plan, past, document, rate_limit=keyspace.get("rate_limit", 0))
+            elif target.json:
+                print_json(document)
+
+
+def _range(prefix: bytes | None, start: bytes | None, end: bytes | None, all_keys: bool) -> tuple[bytes, bytes]:
+    from kvstore.client.keys import range_of
+
+    if all_keys == any(bound is not None for bound in (prefix, start, end)):
+        raise click.UsageError("name a range: either --prefix, or --start and --end, or --all")
+    check_range(prefix=prefix, start=start, end=end)
+    if not (prefix or start or end or all_keys):  # such as from an unset shell variable
+        raise click.UsageError("an empty prefix or range selects every key; use --all for that")
+    if end and start == end:
+        raise click.UsageError("the range is empty")
+    return range_of(prefix, start, end)
+
+
+async def _describe(target: Target) -> dict[str, Any]:
+    """The keyspace's limits, or nothing. They need a meta leader, and a rewind does not."""
+    with contextlib.suppress(CommandFailed, TimeoutError):
+        async with asyncio.timeout(DESCRIBE_SECONDS), target.rest() as rest:
+            return next((row for row in await rest.get("/v1/keyspaces") if row["name"] == target.keyspace), {})
+    return {}
+
+
+@contextlib.contextmanager
+def _previewing(target: Target) -> Iterator[None]:
+    """No failure of the preview has an unknown outcome."""
+    try:
+        yield
+    except KVError as error:
+        failed = failure.from_error(error, reading=True)
+        if failed.code == "COMPACTED":
+            failed.hint = "Choose a later time, or read an archive with --from"
+        elif failed.code == "NOT_FOUND":
+            failed.hint = f"To bring back a deleted keyspace, use kvctl restore URL --at TIME --only {target.keyspace}"
+        raise failed from None
+    except NotRestorable as error:
+        raise CommandFailed(
+            "NOT_FOUND", str(error), hint="kvctl archive list shows what it holds", exit_code=failure.NOT_FOUND
+        ) from None
+    except ScratchFailed as error:
+        raise CommandFailed("IO_ERROR", str(error)) from None
+
+
+def _preview(target: Target, past: Past, plan: Plan, to: datetime) -> Iterator[str]:
+    yield f"rewind keyspace {target.keyspace} to {format_ms(past.moment_ms)}"
+    if past.source == "history":
+        yield "source: the shards' history; each shard has its own moment, so a transaction at that time may be divided"
+    else:
+        yield f"source: the archive's last cut at or before {format_ms(to_ms(to))}"
+    for outcome in (*ACTIONS, *SKIPS):
+        number, samples = plan.counts[outcome], plan.samples[outcome]
+        if outcome in ACTIONS:
+            yield f"{outcome} {counted(number, 'key')}"
+        elif number:
+            yield f"skip {counted(number, 'key')} {_SKIPPED[outcome]}"
+        yield from (f"    {shortened(key, SAMPLE_WIDTH)}" for key in samples)
+        if number > len(samples):
+            yield f"    ... and {number - len(samples):,} more"
+    yield f"unchanged: {counted(plan.counts['unchanged'], 'key')}"
+
+
+def _preview_json(target: Target, past: Past, plan: Plan, *, dry_run: bool) -> dict[str, Any]:
+    return {
+        "keyspace": target.keyspace,
+        "to": format_ms(past.moment_ms),
+        "source": past.source,
+        "dry_run": dry_run,
+        "preview": {outcome: plan.counts[outcome] for outcome in (*ACTIONS, "unchanged", *SKIPS)},
+        "samples": {outcome: [field("key", key) for key in keys] for outcome, keys in plan.samples.items() if keys},
+    }
+
+
+def _warnings(keyspace: dict[str, Any], past: Past, plan: Plan, clock: float) -> Iterator[str]:
+    if past.keyspace_number is not None and keyspace.get("number", past.keyspace_number) != past.keyspace_number:
+        yield "the cut is of another keyspace with this name: it was deleted and created again, or is another cluster's"
+    if past.source == "history" and plan.writes and (retained := keyspace.get("history_seconds")):
+        left = max(0, past.moment_ms / 1_000 + retained - clock)
+        if left < HISTORY_WARNING_SECONDS:
+            keep = f"kvctl keyspaces set {keyspace['name']} --history 24h"
+            yield f"this history expires in about {duration_text(left)}; to keep it for a rerun: {keep}"
+    if plan.counts["delete"] == plan.counts.total() > 0:
+        yield "the range was empty at that time, so this deletes all its keys"
+    if 0 < keyspace.get("quota_bytes", 0) < keyspace.get("used_bytes", 0) + plan.growth_bytes and plan.writes:
+        yield f"adding {bytes_text(max(0, plan.growth_bytes))} may exceed the keyspace's quota"
+
+
+async def _confirm(question: str) -> None:
+    """Unlike click.confirm, this keeps the client's connections served, and Ctrl-C working."""
+    click.echo(f"{question} [y/N]: ", nl=False, err=True)
+    answer = await in_daemon_thread(lambda: os.read(sys.stdin.fileno(), 1_024))
+    if answer.strip().lower() not in (b"y", b"yes"):
+        raise click.Abort
+
+
+async def _write(
+    target: Target, client: Client, plan: Plan, past: Past, document: dict[str, Any], *, rate_limit: int
+) -> None:
+    listed: list[dict[str, str]] = []
+
+    def report(key: bytes, reason: str) -> None:
+        if not target.json:
+            note(f"skipped {readable(key)}: {reason}")
+        elif len(listed) < LISTED_MAX:
+            listed.append(field("key", key) | {"reason": reason})
+
+    run = Rewind(client, report, rate_limit=rate_limit)
+    if plan.writes:
+        note(f"if this is interrupted, repeat it with --to {document['to']}")
+    try:
+        with Progress("rewinding", total_keys=plan.writes) as progress:
+            await run.run(plan, progress)
+    except (KVError, asyncio.CancelledError) as error:
+        raise _stopped(error, run, plan, past, listed) from None
+    result = _result(run, listed)
+    if target.json:
+        print_json(document | result)
+    elif plan.writes:
+        late = run.counts["expired"] + run.counts["gone"]
+        done = ", ".join(f"{result[name]:,} {name}" for name in _DONE.values())
+        click.echo(f"rewound to {document['to']}: {done}" + (f", {late:,} expired or gone meanwhile" if late else ""))
+    else:
+        click.echo("nothing to rewind")
+    if skipped := result["changed"] + result["refused"]:
+        raise CommandFailed(
+            "CONFLICT" if result["changed"] else "TOO_LARGE",
+            f"skipped {counted(skipped, 'key')}: {result['changed']:,} changed after the preview, "
+            f"{result['refused']:,} refused; the others are rewound",
+            hint="Check them first: a new run would overwrite those that changed" if result["changed"] else "",
+            exit_code=failure.CONFLICT,
+        )
+
+
+def _result(run: Rewind, listed: list[dict[str, str]]) -> dict[str, Any]:
+    counts = {_DONE.get(name, name): run.counts[name] for name in (*ACTIONS, "expired", "gone", "changed", "refused")}
+    return counts | {"skipped": listed}
+
+
+def _stopped(error: BaseException, run: Rewind, plan: Plan, past: Past, listed: list[dict[str, str]]) -> CommandFailed:
+    if isinstance(error, KVError):
+        failed = failure.from_error(error)
+        failed.exit_code = failure.UNKNOWN if run.written or not error.definite else failure.FAILED
+    else:
+        failed = CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
+    failed.message = f"{failed.message.rstrip('.')}; confirmed {run.written:,} of {counted(plan.writes, 'change')}"
+    advice = ["Raise the quota" if isinstance(error, QuotaExceeded) else failed.hint.rstrip(".")]
+    advice.append(f"repeat the command with --to {format_ms(past.moment_ms)}")
+    if past.source == "history":
+        advice[-1] += " while the history lasts (kvctl keyspaces set --history extends it)"
+    failed.hint = "; ".join(filter(None, advice))
+    failed.fields |= {"to": format_ms(past.moment_ms), **_result(run, listed)}
+    return failed

@@ -1,0 +1,81 @@
+"""The two sources of a rewind: the shards' history, and an archive.
+
+Invariant: a source that does not know the time raises. It never passes for an empty range, which would be rewound by
+           deleting every key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Literal
+
+from kvstore.archive import merge
+from kvstore.archive.catalog import Archive, Chain
+from kvstore.archive.storage import Store
+from kvstore.base.errors import Overloaded
+from kvstore.base.times import to_ms
+from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
+from kvstore.cli.threads import in_daemon_thread
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, PastItem
+
+RUN_OUT_SECONDS = 0.001  # the TTL that `scan_at` gives a key that would have expired
+
+
+@dataclass(frozen=True, slots=True)
+class Past:
+    source: Literal["history", "archive"]
+    moment_ms: int  # selects the same contents if it is given as the time again
+    states: AsyncIterator[State]  # in key order
+    keyspace_number: int | None = None  # in the archive
+
+
+def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Past:
+    items, last = client.scan_at(time, start=start, end=end), b""
+
+    async def read() -> PastItem | None:
+        nonlocal items
+        try:
+            return await anext(items, None)
+        except Overloaded:
+            items = client.scan_at(time, start=last or start, end=end)
+            raise
+
+    async def states() -> AsyncIterator[State]:
+        nonlocal last
+        while (item := await patiently(read)) is not None:
+            if item.key != last:
+                last, expires = item.key, 0.0
+                if item.ttl is not None and not item.lease:
+                    expires = client.time() + (item.ttl if item.ttl > RUN_OUT_SECONDS else -1)
+                yield State(item.key, item.value, expires, item.lease)
+
+    return Past("history", to_ms(time), states())
+
+
+async def from_archive(store: Store, keyspace: str, start: bytes, end: bytes, time: datetime) -> Past:
+    archive = Archive(store)
+    chain = await in_daemon_thread(lambda: archive.resolve(keyspace, to_ms(time)))
+
+    async def states() -> AsyncIterator[State]:
+        blocks = _blocks(archive, chain, start, end)
+        while (block := await in_daemon_thread(lambda: next(blocks, None))) is not None:
+            for state in block:
+                yield state
+
+    return Past("archive", chain[-1].time_ms, states(), chain[-1].keyspace.number)
+
+
+def _blocks(archive: Archive, chain: Chain, start: bytes, end: bytes) -> Iterator[list[State]]:
+    block: list[State] = []
+    size, cut_ms = 0, chain[-1].time_ms
+    for key, record, ttl_ms, lease in merge.records(archive, chain, start, end):
+        block.append(State(key, record.value, (cut_ms + ttl_ms) / 1_000 if ttl_ms and not lease else 0, lease))
+        size += len(key) + len(record.value)
+        if len(block) >= BLOCK_ROWS or size >= BLOCK_BYTES:
+            yield block
+            block, size = [], 0
+    yield block

@@ -1,0 +1,330 @@
+"""`kvctl rewind` from the shards' history, and its decisions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import tempfile
+import time
+
+import orjson
+import pytest
+
+from kvstore.base.errors import Overloaded, Timeout
+from kvstore.base.times import format_ms
+from kvstore.cli.backups.rewind_plan import Selection, State, Write, Writes, decide
+from kvstore.cli.backups.rewind_run import Rewind
+from kvstore.client import Client
+from kvstore.testing.polling import eventually
+from tests.cli.conftest import Kvctl, endpoints_of
+from tests.cli.terminal import CTRL_C, Terminal
+
+_names = (f"rewind-{number}" for number in itertools.count())
+
+
+def moment():
+    """A time after every earlier write, and before every later one."""
+    time.sleep(0.02)
+    ms = int(time.time() * 1_000)
+    time.sleep(0.02)
+    return format_ms(ms)
+
+
+def contents(kv):
+    return {item.key: item.value for item in kv.scan()}
+
+
+class Keyspace:
+    def __init__(self, cluster, *options):
+        self.name = next(_names)
+        self.ctl = Kvctl(endpoints_of(cluster))
+        self.ctl("keyspaces", "create", self.name, *options)
+        self.kv = cluster.sync_client(keyspace=self.name, timeout=30)
+
+    def arguments(self, to, *options):
+        return "rewind", "--keyspace", self.name, "--prefix", "a/", "--to", to, *options
+
+    def rewind(self, to, *options, exit_code=0):
+        return self.ctl(*self.arguments(to, *options), exit_code=exit_code)
+
+    def json(self, to, *options):
+        return self.ctl.json(*self.arguments(to, *options))
+
+
+@pytest.fixture
+def keyspace(cluster):
+    made = []
+
+    def create(*options):
+        made.append(Keyspace(cluster, *options))
+        return made[-1]
+
+    yield create
+    for one in made:
+        one.kv.close()
+        one.ctl("keyspaces", "delete", one.name, "--yes", exit_code=None)
+
+
+def before_writing(monkeypatch, action):
+    run = Rewind.run
+
+    async def later(self, *arguments):
+        monkeypatch.setattr(Rewind, "run", run)
+        await asyncio.to_thread(action)
+        await run(self, *arguments)
+
+    monkeypatch.setattr(Rewind, "run", later)
+
+
+def state(value=b"v", key=b"k", **fields):
+    return State(key, value, **fields)
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "selection", "outcome"),
+    [
+        (state(), None, {}, "revive"),
+        (state(), state(b"w"), {}, "overwrite"),
+        (None, state(), {}, "delete"),
+        (state(), state(revision=9), {}, "unchanged"),
+        (state(), state(b"w"), {"deleted_only": True}, "kept"),
+        (None, state(), {"deleted_only": True}, "kept"),
+        (state(expires=1_001), None, {}, "revive"),
+        (state(expires=1_000), None, {}, "expired"),
+        (state(expires=900), state(expires=5_000), {}, "expired"),
+        (state(expires=5_000), state(expires=5_001), {}, "unchanged"),
+        (state(expires=5_000), state(), {}, "overwrite"),
+        (state(), state(expires=1_001), {}, "overwrite"),
+        (state(lease=7), None, {}, "leased"),
+        (state(), state(lease=7), {}, "leased"),
+        (None, state(lease=7), {}, "leased"),
+        (None, state(lease=7), {"include_leased": True}, "delete"),
+        (state(lease=7), state(lease=7), {}, "unchanged"),
+        (state(key=b"workflows/1"), None, {"include_leased": True}, "workflows"),
+        (state(key=b"workflows/1"), None, {"include_workflows": True}, "revive"),
+        (state(key=b"workflows/1", lease=7), None, {"include_workflows": True}, "leased"),
+    ],
+)
+def test_decisions(then, now, selection, outcome):
+    assert decide(then, now, Selection(**selection), 1_000) == outcome
+
+
+def test_the_stored_plan_is_nameless_and_unreadable(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    rows = [Write(b"secret-key-%d" % number, b"secret-value", number) for number in range(2_500)]
+    kept = Writes()
+    with contextlib.closing(kept.file):
+        for row in rows:
+            kept.add(row)
+        stored = os.pread(kept.file._file.fileno(), 1 << 20, 0)
+        assert len(stored) > 2_000 * 25 and b"secret" not in stored
+        assert list(tmp_path.iterdir()) == []
+        assert [row for block in kept.blocks() for row in block] == rows
+
+
+@pytest.mark.parametrize("options", [(), ("--kind", "etcd")], ids=["standard", "etcd"])
+def test_rewind_revives_overwrites_and_deletes_with_ordinary_writes(keyspace, options):
+    space = keyspace(*options)
+    kv = space.kv
+    before = {b"a/gone": b"1", b"a/changed": b"2", b"a/same": b"3", b"a/empty": b"", b"a/\xff\x1b[2J": b"\x00\xfe"}
+    kv.put_many(before | {b"b/outside": b"old"})
+    same = kv.get_record("a/same")
+    to = moment()
+    for key in (b"a/gone", b"a/empty", b"a/\xff\x1b[2J"):
+        kv.delete(key)
+    kv.put_many({"a/changed": "bad", "a/new": "bad"})
+    revision = kv.put("b/outside", "new")
+    damaged = contents(kv)
+
+    preview = space.rewind(to, "--dry-run").stdout
+    assert f"to {to}" in preview and "each shard has its own moment" in preview
+    assert "revive 3 keys\n    a/empty\n    a/gone\n    a/\\xff\\x1b[2J\noverwrite 1 key\n    a/changed\n" in preview
+    assert "delete 1 key\n    a/new\nunchanged: 1 key" in preview
+    assert "--yes" in space.rewind(to, exit_code=2).stderr
+    assert contents(kv) == damaged
+
+    with kv.watch(prefix="a/") as watch:
+        done = space.json(to, "--yes")
+        events = list(itertools.islice(watch, 5))
+    assert (done["to"], done["revived"], done["overwritten"], done["deleted"]) == (to, 3, 1, 1)
+    assert contents(kv) == before | {b"b/outside": b"new"}
+    assert {event.key for event in events} == {*before, b"a/new"} - {b"a/same"}
+    assert kv.get_record("a/gone").mod_revision > revision and kv.get_record("a/same") == same
+    assert "nothing to rewind" in space.rewind(to, "--yes").stdout
+
+
+def test_deleted_only_touches_no_existing_key(keyspace):
+    space = keyspace()
+    space.kv.put_many({"a/1": "old", "a/2": "old"})
+    to = moment()
+    space.kv.delete_range(prefix="a/")
+    space.kv.put_many({"a/2": "new", "a/3": "new"})
+    assert space.json(to, "--deleted-only", "--yes")["preview"]["kept"] == 2
+    assert contents(space.kv) == {b"a/1": b"old", b"a/2": b"new", b"a/3": b"new"}
+
+
+def test_keys_that_change_after_the_preview_are_reported_and_skipped(keyspace, monkeypatch):
+    space = keyspace()
+    kv = space.kv
+    kv.put_many({f"a/{name}": "old" for name in ("revive", "revive2", "overwrite", "overwrite2", "same")})
+    to = moment()
+    kv.delete_range(prefix="a/revive")
+    kv.put_many({f"a/{name}": "bad" for name in ("overwrite", "overwrite2", "delete", "delete2", "delete3")})
+    theirs = {b"a/%b" % name: b"bad" for name in (b"revive", b"overwrite", b"delete", b"same", b"unseen")}
+    before_writing(monkeypatch, lambda: (kv.put_many(theirs), kv.delete("a/delete3")))
+    done = orjson.loads(space.rewind(to, "--yes", "-o", "json", exit_code=4).stdout)
+    assert sorted(one["key"] for one in done["skipped"]) == ["a/delete", "a/overwrite", "a/revive"]
+    assert [done[name] for name in ("revived", "overwritten", "deleted", "gone", "changed")] == [1, 1, 1, 1, 3]
+    assert contents(kv) == theirs | {b"a/revive2": b"old", b"a/overwrite2": b"old"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--kind", "etcd")], ids=["standard", "etcd"])
+def test_ttls_come_back_and_keep_running(keyspace, options):
+    space = keyspace(*options)
+    kv = space.kv
+    kv.put("a/long", "1", ttl=3_600)
+    kv.put("a/permanent", "1")
+    kv.put("a/expires", "1", ttl=2)
+    kv.put("a/would-expire", "1", ttl=2)
+    to = moment()
+    kv.delete_range(prefix="a/would")
+    kv.put("a/long", "1")
+    kv.put("a/permanent", "1", ttl=600)
+    time.sleep(3)
+    done = space.json(to, "--yes")
+    assert (done["preview"]["expired"], done["overwritten"]) == (2, 2)
+    assert set(contents(kv)) == {b"a/long", b"a/permanent"}
+    assert 3_000 < kv.ttl("a/long") < 3_598 and kv.ttl("a/permanent") is None
+    assert space.json(to, "--dry-run")["preview"]["unchanged"] == 2
+
+
+@pytest.mark.parametrize("options", [(), ("--kind", "etcd")], ids=["standard", "etcd"])
+def test_leased_keys_and_workflows_need_their_flags(keyspace, options):
+    space = keyspace(*options)
+    kv = space.kv
+    alive, ended = kv.grant_lease(600), kv.grant_lease(600)
+    kv.put("alive", "1", lease=alive)
+    kv.put("ended", "1", lease=ended)
+    kv.put("workflows/00/run", "1")
+    to = moment()
+    kv.delete_range(all=True)
+    kv.revoke_lease(ended)
+    kv.put("lock", "1", lease=alive)
+    everything = ("rewind", "--keyspace", space.name, "--all", "--to", to, "--yes")
+    preview = space.ctl.json(*everything)["preview"]
+    assert (preview["leased"], preview["workflows"], set(contents(kv))) == (3, 1, {b"lock"})
+    assert space.ctl.json(*everything, "--include-leased", "--include-workflows")["preview"]["expired"] == 1
+    assert set(contents(kv)) == {b"alive", b"workflows/00/run"}
+    assert kv.lease_info(alive, keys=True).keys == [b"alive"]
+
+
+@pytest.mark.slow
+def test_many_keys_long_keys_and_large_values_across_shards(keyspace, monkeypatch):
+    space = keyspace("--long-keys")
+    kv = space.kv
+    before = {b"a/%05d" % number: b"%d" % number for number in range(3_500)}
+    before |= {b"a/large%d" % number: os.urandom(1 << 20) for number in range(6)} | {b"a/" + b"k" * 4_094: b"long"}
+    kv.put_many(before)
+    to = moment()
+    space.ctl("shards", "split", "--keyspace", space.name, "--at", "a/02000")
+    kv.delete_range(prefix="a/")
+    # The preview holds all that the writes need.
+    before_writing(monkeypatch, lambda: space.ctl("keyspaces", "set", space.name, "--history", "0"))
+    assert space.json(to, "--yes")["revived"] == len(before)
+    assert contents(kv) == before
+
+
+def test_a_rerun_finishes_after_an_unknown_outcome(keyspace, monkeypatch):
+    space = keyspace()
+    kv = space.kv
+    kv.put_many({"a/1": "1", "a/2": "2", "a/3": "3"})
+    to = moment()
+    kv.delete_range(prefix="a/")
+    kv.put("a/0", "bad")
+    cas, refusals = Client.cas, [Overloaded(retry_after_ms=1)]
+
+    async def unreliable(self, key, *arguments, **options):
+        if key == b"a/1" and refusals:
+            raise refusals.pop()
+        if key == b"a/2":
+            await cas(self, key, *arguments, **options)
+        if key in (b"a/2", b"a/3"):
+            raise Timeout()
+        return await cas(self, key, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "cas", unreliable)
+        error = space.rewind(to, "--yes", exit_code=5).stderr
+    assert "confirmed 1 of 4 changes" in error and f"repeat the command with --to {to}" in error
+    assert set(contents(kv)) == {b"a/0", b"a/1", b"a/2"}  # deletes come last
+    assert space.json(to, "--yes")["revived"] == 1
+    assert contents(kv) == {b"a/1": b"1", b"a/2": b"2", b"a/3": b"3"}
+
+
+@pytest.mark.slow
+def test_a_rate_limit_only_slows_it(keyspace):
+    space = keyspace()
+    space.kv.put_many({f"a/{number}": "1" for number in range(400)})
+    to = moment()
+    space.kv.delete_range(prefix="a/")
+    space.ctl("keyspaces", "set", space.name, "--rate-limit", "100")
+    assert space.json(to, "--yes")["revived"] == 400
+
+
+@pytest.mark.slow
+def test_a_full_quota_stops_it_until_it_is_raised(keyspace):
+    space = keyspace()
+    space.kv.put_many({"a/1": "1", "filler": "x" * 10_000})
+    to = moment()
+    space.kv.delete("a/1")
+    space.ctl("keyspaces", "set", space.name, "--quota", "1KiB")
+    eventually(lambda: space.ctl("put", "--keyspace", space.name, "probe", "1", exit_code=None).exit_code == 1)
+    error = space.rewind(to, "--yes", exit_code=1).stderr
+    assert "may exceed the keyspace's quota" in error and "Raise the quota" in error
+    space.ctl("keyspaces", "set", space.name, "--quota", "0")
+    eventually(lambda: space.rewind(to, "--yes", exit_code=None).exit_code == 0)
+    assert space.kv.get("a/1") == b"1"
+
+
+def test_a_time_that_history_does_not_cover_changes_nothing(keyspace):
+    before_creation = moment()
+    space = keyspace()
+    space.kv.put("a/1", "1")
+    assert "--from" in space.rewind(before_creation, "--yes", exit_code=1).stderr
+    space.rewind("2999-01-01T00:00:00Z", "--yes", exit_code=1)
+    assert contents(space.kv) == {b"a/1": b"1"}
+    space.ctl("keyspaces", "delete", space.name, "--yes")
+    assert "kvctl restore" in space.rewind(before_creation, "--yes", exit_code=3).stderr
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("--to", "1m ago"),
+        ("--to", "1m ago", "--prefix", ""),
+        ("--to", "1m ago", "--prefix", "a", "--all"),
+        ("--to", "1m ago", "--start", "a", "--end", "a"),
+        ("--to", "2026-03-01T14:05:00", "--prefix", "a"),
+        ("--prefix", "a"),
+    ],
+)
+def test_usage_errors(cluster, arguments):
+    Kvctl(endpoints_of(cluster))("rewind", "--yes", *arguments, exit_code=2)
+
+
+@pytest.mark.slow
+def test_a_terminal_is_asked_after_the_preview(keyspace, cluster):
+    space = keyspace()
+    space.kv.put("a/1", "1")
+    to = moment()
+    space.kv.delete("a/1")
+    for keys, exit_code, value in ((b"\n", 1, None), (CTRL_C, 130, None), (b"y\n", 0, b"1")):
+        with Terminal(endpoints_of(cluster), *space.arguments(to)) as terminal:
+            terminal.until(lambda text: "Write 1 change? [y/N]" in text)
+            assert "revive 1 key" in terminal.text
+            terminal.press(keys)
+            assert terminal.end() == exit_code, terminal.text
+        assert space.kv.get("a/1") == value
