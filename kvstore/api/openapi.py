@@ -152,6 +152,13 @@ def _data_parameters(limits: Limits) -> Json:
         "snapshot": _query("snapshot", {"type": "string"}, "Read as of the snapshot with this token."),
         "snapshotTtl": _query("ttl", snapshot_ttl, "Seconds that the snapshot lasts without a renewal."),
         "backupRevision": _query("revision", {**revision, "minimum": 0}, "Read as of this revision of a snapshot."),
+        "backupSince": _query("since", {**revision, "minimum": 0}, "Only the changes after this revision of a cut."),
+        "backupPin": _query(
+            "pin",
+            {"type": "string", "pattern": "^[0-9a-f]{32}$"},
+            "Characters 2 to 33 of the token of the cut at `since`, which requires it, or else at `revision`.",
+        ),
+        "archive": _query("archive", {"type": "boolean"}, "Take a cut: a snapshot that also fixes TTLs and leases."),
         "ttl": _query("ttl", TTL, "Seconds until the key expires. Without it, the key's TTL is removed."),
         "newTtl": {**_query("ttl", TTL, "Seconds from now until the key expires."), "required": True},
         "incrTtl": _query("ttl", TTL, "Seconds until the key expires, if this request creates it."),

@@ -9,6 +9,8 @@
     E       end: MessagePack [blocks, records, bytes of keys and values as stored]
     F       failure: the node's error message
 
+An *increment* is a piece with only the keys that changed between two cuts. An empty record in it is a tombstone.
+
 Invariant: a piece is H, then blocks numbered 0, 1, ..., then E; everything else is an incomplete or a damaged one.
 Invariant: decoding gives frames within FRAME_BYTES_MAX or raises BackupDamaged, whatever the bytes.
 """
@@ -29,6 +31,7 @@ from kvstore.base.limits import MIB, TTL_MS_MAX
 from kvstore.operations.leases import LEASE_TTL_MS_MAX
 
 FORMAT = 1
+INCREMENT_FORMAT = 2  # so that no older reader takes an increment for all keys of its range
 FRAME_BYTES_MAX = 8 * MIB  # a full chunk plus one maximum-size value
 COMPRESS_LEVEL = 1
 COMPRESSED_BELOW = 0.9  # store a block uncompressed unless it shrinks below this ratio
@@ -52,10 +55,13 @@ class Kind(IntEnum):
     FAILED = ord("F")
 
 
-class PieceHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a piece: a shard's records in [start, end) at one applied index."""
+class PieceHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Describes a piece: a shard's records in [start, end) at one applied index.
 
-    format: int = FORMAT
+    Invariant: the encoding of a header without `since` never changes, because the checksums of manifests cover it.
+    """
+
+    format: int = msgspec.field(default_factory=lambda: FORMAT)  # unlike a plain default, this is never omitted
     cluster: str
     node: str  # name
     keyspace: int
@@ -69,6 +75,7 @@ class PieceHeader(msgspec.Struct, frozen=True, kw_only=True):
     term: int
     stamp: int  # ms; the shard's clock
     taken_ms: int  # Unix time of the node
+    since: int | None = None  # in an increment, the revision of the earlier cut
 
 
 LeaseId = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]  # negative only in an etcd keyspace
@@ -141,8 +148,10 @@ def decode_header(body: bytes) -> PieceHeader:
         header = _headers.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BackupDamaged(f"its header can't be decoded: {error}") from None
-    if header.format != FORMAT:
-        raise BackupDamaged(f"it has format {header.format}; this program reads {FORMAT}")
+    if header.format != (expected := FORMAT if header.since is None else INCREMENT_FORMAT):
+        raise BackupDamaged(f"it has format {header.format}; this program reads {expected}")
+    if header.since is not None and not 0 <= header.since <= header.revision:
+        raise BackupDamaged(f"it holds the changes from revision {header.since} to {header.revision}")
     return header
 
 

@@ -169,6 +169,7 @@ def incomplete(manifest: Manifest) -> list[str]:
         for piece in manifest.pieces
         if piece.header.cluster != manifest.cluster
     ]
+    complaints += [f"{one.file} is an increment" for one in manifest.pieces if one.header.since is not None]
     numbers = {keyspace.number for keyspace in manifest.keyspaces}
     complaints += [
         f"{one.file} belongs to an unlisted keyspace" for one in manifest.pieces if one.header.keyspace not in numbers

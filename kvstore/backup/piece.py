@@ -2,7 +2,7 @@
 
 Invariant: a piece is complete and fsynced before it loses its .part suffix.
 Invariant: `PieceCheck` accepts a record only if its frame, block and record checksums match, and its key is in range
-           and in order.
+           and in order. Only an increment may have tombstones.
 """
 
 from __future__ import annotations
@@ -132,7 +132,8 @@ class PieceCheck:
             if not low <= key < high or key <= last:
                 raise BackupDamaged(f"block {self._blocks}: key {key!r} is out of order or out of range")
             try:
-                check(key, record)
+                if record or header.since is None:
+                    check(key, record)
             except DamagedRecord as error:
                 raise BackupDamaged(f"block {self._blocks}: {error}") from None
             last = key

@@ -38,6 +38,7 @@ class Feature(StrEnum):
     FAIRNESS = "keeping the history of large revisions, and the limits that protect other callers"
     LEASE_SCOPE = "checking a lease's keys against the caller's grants"
     CREDENTIAL_EXPIRY = "changing a credential's expiry"
+    ARCHIVE = "archiving a keyspace"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -53,6 +54,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.FAIRNESS: "0.4.0",
     Feature.LEASE_SCOPE: "0.4.0",
     Feature.CREDENTIAL_EXPIRY: "0.4.0",
+    Feature.ARCHIVE: "0.4.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -1,9 +1,9 @@
 """Opens a key range of a shard at one applied index, for a backup. Any replica can serve it.
 
 A ReadIndex barrier ensures that the backup includes every write acknowledged before the request. Once a flush reaches
-that index, the data is read chunk by chunk from one LMDB read transaction.
+that index, the data is read chunk by chunk from one LMDB read transaction. An increment needs no flush.
 
-Invariant: range, revision, data and timers come from the same flushed image.
+Invariant: range, revision, data and timers come from the same applied index.
 Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. Keyspaces share them.
            The caller must close its backup within a bounded time.
 """
@@ -11,8 +11,8 @@ Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 
 from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.errors import (
@@ -31,6 +31,7 @@ from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
 from kvstore.base.shares import Shares
 from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
+from kvstore.host.increment_source import IncrementSource
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReadRequest, ReplyTo
 from kvstore.state.shard_meta import decode_meta
@@ -46,7 +47,7 @@ FLUSH_SECONDS_MAX = 30.0
 class ShardBackup:
     """A point-in-time view of [start, end), in full keys. Must be closed. `PieceSource` describes the methods."""
 
-    def __init__(self, owner: ShardBackups, replica: Replica, source: PieceSource) -> None:
+    def __init__(self, owner: ShardBackups, replica: Replica, source: PieceSource | IncrementSource) -> None:
         self._owner = owner
         self._replica = replica
         self._source = source
@@ -54,7 +55,7 @@ class ShardBackup:
         self.revision = source.revision
         self.stamp = source.meta.stamp
         self.start, self.end = source.start, source.end
-        self.image: ShardImage = source.reader.header.image
+        self.image: ShardImage = source.image
 
     @contextmanager
     def _stopping_if_damaged(self) -> Iterator[None]:
@@ -64,11 +65,15 @@ class ShardBackup:
             self._owner.stop(self._replica, error)
             raise
 
-    async def rewind(self, revision: int) -> None:
+    async def rewind(self, revision: int, pin: bytes | None = None) -> None:
+        """Read the history. An increment already has both arguments."""
         try:
             with self._stopping_if_damaged():
                 slices = self._owner.environment.long_work.slices(self.descriptor.keyspace)
-                await self._source.rewind(revision, slices)
+                if isinstance(self._source, IncrementSource):
+                    await slices.run(self._source.load())
+                else:
+                    await self._source.rewind(revision, slices, pin)
         except (DamagedRecord, SnapshotLost) as error:
             raise Unavailable(f"this replica's history cannot be read: {error}") from None
         self.revision, self.end = self._source.revision, self._source.end
@@ -86,7 +91,7 @@ class ShardBackup:
             yield from self._source.leases()
 
     def close(self) -> None:
-        self._source.reader.close()
+        self._source.close()
         self._owner.closed(self.descriptor.keyspace)
 
 
@@ -105,18 +110,42 @@ class ShardBackups:
     async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
         """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""
+        async with self._opening(shard) as (replica, barrier):
+            return ShardBackup(self, replica, await self._flushed(replica, barrier, start, end))
+
+    async def open_increment(
+        self, shard: int, start: bytes, end: bytes, *, since: int, revision: int, pin: bytes
+    ) -> ShardBackup:
+        """Likewise for the changes between two cuts, of which the earlier has `pin`. The range may end earlier."""
+        async with self._opening(shard) as (replica, _):
+            state, store = replica.state, self.environment.state_store
+            if not self._lives(replica) or replica.installing or state is None or state.merging is not None:
+                raise Unavailable("the replica was stopped, replaced or frozen for a merge during the backup")
+            bounds, remaining_ms = _bounds(state.descriptor, start, end), replica.countdown.reader()
+            source = IncrementSource(
+                store, state.image(), bounds, remaining_ms, since=since, revision=revision, pin=pin
+            )
+        backup = ShardBackup(self, replica, source)
+        try:
+            await backup.rewind(revision)
+        except BaseException:
+            backup.close()
+            raise
+        return backup
+
+    @asynccontextmanager
+    async def _opening(self, shard: int) -> AsyncIterator[tuple[Replica, int]]:
+        """Take a slot, which the block keeps unless it fails, and yield the replica and its `_barrier`."""
         replica, keyspace = self._replica(shard)
         if not self._open.allows(keyspace):
             self.environment.metrics.keyspace_shed[keyspace] += 1
             raise ShareExceeded("this node is already running as many backups of the keyspace as it can")
         self._open.add(keyspace, 1)
         try:
-            barrier = await self._barrier(replica)
-            opened = await self._flushed(replica, barrier, start, end)
+            yield replica, await self._barrier(replica)
         except BaseException:
             self.closed(keyspace)
             raise
-        return ShardBackup(self, replica, opened)
 
     def closed(self, keyspace: int) -> None:
         self._open.add(keyspace, -1)
@@ -195,10 +224,14 @@ class ShardBackups:
         if image is None or image.applied_index < barrier:
             return None
         meta = decode_meta(image.meta)
-        descriptor = meta.descriptor
-        low = keyspace_prefix(descriptor.keyspace) + start
-        high = keyspace_prefix(descriptor.keyspace) + end if end else keyspace_range(descriptor.keyspace)[1]
-        if not descriptor.covers(low) or low >= high:
-            raise StaleRoute("the range does not belong to this shard; it may have been split or merged")
-        reader = store.open_snapshot(replica.group, low, min(high, descriptor.end), sessions=False)
+        reader = store.open_snapshot(replica.group, *_bounds(meta.descriptor, start, end), sessions=False)
         return None if reader is None else PieceSource(reader, meta, replica.countdown.reader())
+
+
+def _bounds(descriptor: ShardDescriptor, start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """The full keys of a range of user keys, up to the shard's end. Raises StaleRoute."""
+    low = keyspace_prefix(descriptor.keyspace) + start
+    high = keyspace_prefix(descriptor.keyspace) + end if end else keyspace_range(descriptor.keyspace)[1]
+    if not descriptor.covers(low) or low >= high:
+        raise StaleRoute("the range does not belong to this shard; it may have been split or merged")
+    return low, min(high, descriptor.end)

@@ -5,17 +5,21 @@ Invariant: records, history, timers and leases all come from the same LMDB trans
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import count
+from itertools import chain, count
 
 from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.errors import Compacted
+from kvstore.base.key_groups import group_end
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
 from kvstore.base.long_work import Slices
+from kvstore.operations import Change
+from kvstore.operations.snapshots import Lifetime
+from kvstore.state.change_log import decode_block, is_lease_note
 from kvstore.state.lease_records import Lease, is_lease_key, key_lease
 from kvstore.state.overlay import Overlay, Replaced
-from kvstore.state.pins import PIN_LOST, is_pinned
+from kvstore.state.pins import PIN_LOST, is_pinned, keeps_cut
 from kvstore.state.shard_meta import ShardMeta
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import KEY_LEASES, LEASES, TIMERS, block_bounds
@@ -24,6 +28,68 @@ from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import SLICE_RECORDS_MAX, Cut, Pair, decode_chunk, encode_chunk
 
 OVERLAY_BYTES_MAX = 32 * MIB
+SKIPPED_LIST_KEYS = 256  # a longer key list of a lease is skipped by a new scan
+
+_Records = Callable[[bytes, bytes], Iterable[tuple[bytes, Record | None]]]
+
+
+class LeaseList:
+    """The live leases at a cut: the current ones, with the later grants and ends undone. Raises DamagedRecord."""
+
+    def __init__(self) -> None:
+        self._earlier: dict[bytes, Lease | None] = {}  # by full home key; each is live at the cut or now
+
+    def undo(self, home: bytes, note: Change) -> None:
+        """Pass the lease notes after the cut, in order."""
+        assert note.record is not None
+        ended = Lease.decode(note.record) if note.record.value else None
+        if self._earlier.setdefault(home, ended) is None and ended is not None:
+            del self._earlier[home]
+
+    def steps(self, records: _Records, start: bytes, end: bytes) -> Iterator[list[LeaseGrant]]:
+        """Those whose home is in the range of full keys, in steps that may be empty."""
+        earlier = (lease if start <= home < end else None for home, lease in self._earlier.items())
+        step: list[LeaseGrant] = []
+        for examined, lease in enumerate(chain(self._unchanged(records, start, end), earlier), 1):
+            if lease is not None:
+                step.append(LeaseGrant(lease.id, lease.ttl_ms, lease.owner))
+            if examined % SLICE_RECORDS_MAX == 0 or (lease is not None and lease.listed > SKIPPED_LIST_KEYS):
+                yield step
+                step = []
+        yield step
+
+    def _unchanged(self, records: _Records, start: bytes, end: bytes) -> Iterator[Lease | None]:
+        while start < end:
+            for key, record in records(LEASES + start, LEASES + end):
+                if record is None or not is_lease_key(key):
+                    yield None
+                    continue
+                lease, home = Lease.decode(record), key.removeprefix(LEASES)
+                yield None if lease.ended or home in self._earlier else lease
+                if lease.listed > SKIPPED_LIST_KEYS:
+                    start = group_end(home)
+                    break
+            else:
+                return
+
+
+def attributes_of(lifetimes: Sequence[Lifetime]) -> Attributes | None:
+    ttls_ms, leases = [min(ttl_ms, TTL_MS_MAX) for ttl_ms, _ in lifetimes], [lease for _, lease in lifetimes]
+    if any(leases):
+        return Attributes(ttls_ms=ttls_ms, leases=leases)
+    return Attributes(ttls_ms=ttls_ms) if any(ttls_ms) else None
+
+
+def chunks_of(group: int, pairs: Iterable[Pair | None]) -> Iterator[bytes]:
+    """None stands for a skipped key, which counts as work."""
+    numbers, cut = count(), Cut(sliced=True)
+    for examined, pair in enumerate(pairs, 1):
+        if examined % (2 * SLICE_RECORDS_MAX) == 0 or (pair and not cut.add(*pair)):
+            yield encode_chunk(group, next(numbers), cut.pairs, last=False)
+            cut = Cut(sliced=True)
+            if pair:
+                cut.add(*pair)
+    yield encode_chunk(group, next(numbers), cut.pairs, last=True)
 
 
 class PieceSource:
@@ -31,26 +97,36 @@ class PieceSource:
 
     def __init__(self, reader: SnapshotReader, meta: ShardMeta, remaining_ms: Callable[[Record], int]) -> None:
         self.reader = reader
-        self.meta = meta
+        self.meta, self.image = meta, reader.header.image
         self.start, self.end = reader.header.start, reader.header.end
         self.revision = meta.revision
         self._remaining_ms = remaining_ms  # of a stored timer, at the time of opening
         self._replaced: dict[bytes, Replaced] = {}  # by stored key, in order
         self._rewound: Iterator[bytes] | None = None
+        self._leases = LeaseList()
 
-    async def rewind(self, revision: int, slices: Slices) -> None:
-        """Go back to a pinned revision, or raise Compacted. If much has changed since, the range ends earlier."""
+    async def rewind(self, revision: int, slices: Slices, pin: bytes | None = None) -> None:
+        """Go back to a pinned revision, or raise Compacted. If much has changed since, the range ends earlier.
+
+        With `pin`, the revision must be that of a cut which still has this pin.
+        """
         history, prefix = self.meta.history, self.start[:KEYSPACE_PREFIX_BYTES]
         start, end = self.start[KEYSPACE_PREFIX_BYTES:], self.end[KEYSPACE_PREFIX_BYTES:]
+        if pin is not None and (history is None or not keeps_cut(history.pins, pin, start, end, revision)):
+            raise Compacted(PIN_LOST.message)
         if revision == self.revision:
             return
         if revision > self.revision or history is None or not is_pinned(history.pins, start, end, revision):
             raise Compacted(PIN_LOST.message)
         overlay = Overlay(start, end, revision, bytes_max=OVERLAY_BYTES_MAX)
+        has_notes = any(one.cut for one in history.pins)
         for span in history.spans:
             if (after := overlay.read_upto(span)) < span.upto:
                 for _, block in self.reader.records(*block_bounds(span.origin, after, span.upto)):
                     overlay.add(span, block.mod_revision, block.value, start)
+                    for change in decode_block(block.value) if has_notes else ():
+                        if change.revision > revision and is_lease_note(change):
+                            self._leases.undo(prefix + change.key, change)
                     await slices.pause()
                 await slices.pause()
         self.revision, self.end = revision, prefix + overlay.end if overlay.end else self.end
@@ -65,15 +141,9 @@ class PieceSource:
         return self.reader.chunk(number) if self._rewound is None else next(self._rewound, None)
 
     def _rewound_chunks(self) -> Iterator[bytes]:
-        group, numbers, cut = self.meta.descriptor.id, count(), Cut(sliced=True)
         earlier = ((key, encode_data(key, one.record)) for key, one in self._replaced.items() if one.record)
-        for examined, (key, raw) in enumerate(merge(self._current(), earlier), 1):
-            if examined % (2 * SLICE_RECORDS_MAX) == 0 or (raw and not cut.add(key, raw)):
-                yield encode_chunk(group, next(numbers), cut.pairs, last=False)
-                cut = Cut(sliced=True)
-                if raw:
-                    cut.add(key, raw)
-        yield encode_chunk(group, next(numbers), cut.pairs, last=True)
+        pairs = merge(self._current(), earlier)
+        return chunks_of(self.meta.descriptor.id, (pair if pair[1] else None for pair in pairs))
 
     def _current(self) -> Iterator[Pair]:
         """Replaced keys have an empty record, so that skipping them counts as work."""
@@ -95,10 +165,7 @@ class PieceSource:
         if not found and not self._replaced:
             return None
         lifetimes = [self._replaced[key].lifetime if key in self._replaced else found.get(key, (0, 0)) for key in keys]
-        ttls_ms, leases = [min(ttl_ms, TTL_MS_MAX) for ttl_ms, _ in lifetimes], [lease for _, lease in lifetimes]
-        if any(leases):
-            return Attributes(ttls_ms=ttls_ms, leases=leases)
-        return Attributes(ttls_ms=ttls_ms) if any(ttls_ms) else None
+        return attributes_of(lifetimes)
 
     def _plane(self, plane: bytes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Record]]:
         first, last = (plane + key.removeprefix(DATA) for key in (keys[0], keys[-1]))
@@ -107,11 +174,7 @@ class PieceSource:
 
     def leases(self) -> Iterator[list[LeaseGrant]]:
         """The live leases whose home is in the range, in steps that may be empty."""
-        step: list[LeaseGrant] = []
-        for examined, (key, record) in enumerate(self.reader.records(LEASES + self.start, LEASES + self.end), 1):
-            if is_lease_key(key) and not (lease := Lease.decode(record)).ended:
-                step.append(LeaseGrant(lease.id, lease.ttl_ms, lease.owner))
-            if examined % SLICE_RECORDS_MAX == 0:
-                yield step
-                step = []
-        yield step
+        return self._leases.steps(self.reader.records, self.start, self.end)
+
+    def close(self) -> None:
+        self.reader.close()

@@ -43,6 +43,7 @@ from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult
 from kvstore.operations.snapshots import (
     ChangePin,
     PageAt,
+    PinCut,
     SnapshotRead,
     SnapshotTaken,
 )
@@ -71,6 +72,7 @@ Mutation = (
     | SetTtl
     | TwoPhaseOperation
     | ChangePin
+    | PinCut
     | LeaseMutation
     | EtcdMutation
 )

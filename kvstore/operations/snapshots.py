@@ -2,6 +2,9 @@
 
 Callers send TakeSnapshot or RenewSnapshot as a read, alone in its frame, and the receiving node carries it out. They
 then read with GetAt and ScanAt at the position's revisions.
+
+A *cut* is a snapshot for the archive. While its pin lasts, every change takes a revision, even that of a TTL or of the
+list of leases (state/change_log.py). Its position therefore also fixes those.
 """
 
 from __future__ import annotations
@@ -60,6 +63,24 @@ class ChangePin(OfRange, tag=42, gc=False):
     create: bool = False
 
 
+class TakeCut(TakeSnapshot, tag=44, gc=False):
+    """Takes a cut. The range must be the whole keyspace."""
+
+
+class CheckCut(RenewSnapshot, tag=45, gc=False):
+    """Returns 0 if nothing has changed since the cut, and otherwise 1. It writes nothing, and `ttl_ms` is unused."""
+
+
+class PinCut(ChangePin, tag=52, gc=False):
+    """Creates the pin of a cut. ChangePin renews and removes it."""
+
+
+class ReadPin(OfRange, tag=53, gc=False):
+    """Returns what ChangePin does, or COMPACTED unless this pin of a cut covers the range. Only nodes send it."""
+
+    pin: bytes
+
+
 class ScanAt(Scan, tag=43, gc=False):
     """A Scan at a past revision. Returns PageAt, or None if the shard has more history to read: send it again."""
 
@@ -76,7 +97,7 @@ class SnapshotTaken(msgspec.Struct, array_like=True, tag=21, gc=False, frozen=Tr
     token: str
 
 
-SnapshotRead = TakeSnapshot | RenewSnapshot | ScanAt
+SnapshotRead = TakeSnapshot | RenewSnapshot | TakeCut | CheckCut | ReadPin | ScanAt
 
 
 class SnapshotToken(NamedTuple):
@@ -132,6 +153,8 @@ def check_snapshot_operation(operation: OfRange | ScanAt) -> None:
         raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
     if b"" < operation.end <= operation.start:
         raise Invalid("a snapshot's range start must be less than its end")
+    if isinstance(operation, TakeCut) and (operation.start or operation.end):
+        raise Invalid("a snapshot for the archive must cover the whole keyspace")
     releases = operation.ttl_ms == 0 and not isinstance(operation, TakeSnapshot)
     if not releases and not SNAPSHOT_TTL_MS_MIN <= operation.ttl_ms <= SNAPSHOT_TTL_MS_MAX:
         raise Invalid(

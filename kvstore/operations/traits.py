@@ -203,6 +203,7 @@ _TRANSACTION = Traits(results=(), access="write", needs=_any_key("read"), longes
 _SNAPSHOT = replace(
     _RANGE, check=lambda one, limits: snapshots.check_snapshot_operation(one), longest_key=lambda one: len(one.start)
 )
+_PIN = replace(_SNAPSHOT, results=(int,), access=None, longest_key=_longest_bound)
 _LEASE_WRITE = Traits(results=(int,), access="write", needs=_any_key("write"), check=_check_lease_write)
 _LEASE_READ = Traits(
     results=(int,), access="read", needs=_any_key("read"), check=lambda one, limits: leases.check_lease_operation(one)
@@ -311,9 +312,11 @@ TRAITS: dict[type, Traits] = {
     snapshots.ScanAt: replace(_SCAN, results=(snapshots.PageAt, NoneType), check=_SNAPSHOT.check, locks=_nothing),
     snapshots.TakeSnapshot: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,)),
     snapshots.RenewSnapshot: replace(_SNAPSHOT, results=(int,), priority=Priority.RENEWAL),
-    snapshots.ChangePin: replace(
-        _SNAPSHOT, results=(int,), access=None, longest_key=_longest_bound, priority=Priority.RENEWAL
-    ),
+    snapshots.ChangePin: replace(_PIN, priority=Priority.RENEWAL),
+    snapshots.TakeCut: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,), since=Feature.ARCHIVE),
+    snapshots.CheckCut: replace(_SNAPSHOT, results=(int,), since=Feature.ARCHIVE),
+    snapshots.PinCut: replace(_PIN, priority=Priority.RENEWAL, since=Feature.ARCHIVE),
+    snapshots.ReadPin: replace(_PIN, since=Feature.ARCHIVE),
     # -- leases, whose shard checks the owner
     leases.GrantLease: replace(_LEASE_WRITE, adds_data=_always),
     leases.RenewLease: replace(_LEASE_WRITE, priority=Priority.RENEWAL),

@@ -246,7 +246,7 @@ class BackupSource(Protocol):
     def chunk(self, number: int) -> bytes | None:
         """Raises SnapshotLost, DamagedRecord."""
 
-    async def rewind(self, revision: int) -> None:
+    async def rewind(self, revision: int, pin: bytes | None = None) -> None:
         """Go back to a snapshot's revision before the first read. This may lower `end`. Raises KVError."""
 
     def attributes(self, keys: Sequence[bytes]) -> Attributes | None:
@@ -261,6 +261,11 @@ class BackupSource(Protocol):
 class Backups(Protocol):
     async def open(self, shard: int, start: bytes, end: bytes) -> BackupSource:
         """A view of the local replica with every acknowledged write. An empty `end` means the shard's end."""
+
+    async def open_increment(
+        self, shard: int, start: bytes, end: bytes, *, since: int, revision: int, pin: bytes
+    ) -> BackupSource:
+        """Likewise for the changes between two cuts, of which the earlier has `pin`."""
 
 
 class Credentials(Protocol):

@@ -4,6 +4,9 @@ A snapshot first pins the history of every shard. It then takes a shared lock in
 unlocks them. If every shard confirms its lock, all were held at the moment between those two rounds, which is the
 snapshot's place in the serial order.
 
+Locks do not stop the grant or end of a lease. A cut therefore has each shard's revision at the unlocking, where its
+keys are still the same: then no key in the cut can have a lease that was granted after it.
+
 Invariant: nothing is locked until the snapshot is admitted like a commit and every shard has responded. An attempt
            stops locking after LOCK_SECONDS.
 """
@@ -18,14 +21,20 @@ from kvstore.base.errors import Invalid, KVError, Retry, StaleRoute, TooLarge, U
 from kvstore.base.limits import POSITION_PIECES_MAX, SESSION_BYTES
 from kvstore.base.position import Position
 from kvstore.base.resume_token import origin_of
+from kvstore.base.shards import Route
+from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Result
 from kvstore.operations.snapshots import (
     PIN_ID_BYTES,
     UNSETTLED,
     ChangePin,
+    CheckCut,
+    PinCut,
+    ReadPin,
     RenewSnapshot,
     SnapshotTaken,
     SnapshotToken,
+    TakeCut,
     TakeSnapshot,
 )
 from kvstore.operations.two_phase import Attempt, Prepare, Prepared, Resolve, Resolved
@@ -40,7 +49,7 @@ PAUSE_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 0.05
 STEPS_AT_ONCE = 256
 
-_Step = Callable[[bytes, bytes], Mutation]
+_Step = Callable[[bytes, bytes], Mutation | ReadPin]
 """Makes the operation for a range within one shard. It must be safe to repeat."""
 
 
@@ -53,10 +62,13 @@ class Snapshots:
     async def take(self, call: Call, request: TakeSnapshot) -> SnapshotTaken:
         deadline = asyncio.get_running_loop().time() + call.timeout_ms / 1_000
         keys = _Range(self._shards, call.keyspace, request.start, request.end)
-        pin = self._shards.environment.rng.randbytes(PIN_ID_BYTES)
+        pin, kind = self._shards.environment.rng.randbytes(PIN_ID_BYTES), ChangePin
+        if type(request) is TakeCut:
+            self._shards.router.require(Feature.ARCHIVE)
+            kind = PinCut
         async with self._admission.admit(call, SHARD_COST * keys.count_shards()):
             try:
-                position = await keys.take(pin, request.ttl_ms, deadline)
+                position = await keys.take(lambda start, end: kind(0, start, end, request.ttl_ms, pin, True), deadline)
                 if len(position) > POSITION_PIECES_MAX:
                     raise TooLarge(f"a snapshot can cover at most {POSITION_PIECES_MAX} shards")
             except KVError:
@@ -66,13 +78,30 @@ class Snapshots:
         return SnapshotTaken(SnapshotToken(pin, origin_of(self._cluster, call.keyspace), position).encode())
 
     async def renew(self, call: Call, request: RenewSnapshot) -> int:
+        token = self._token(call, request)
+        await self._apply(call, request, lambda start, end: ChangePin(0, start, end, request.ttl_ms, token.pin))
+        return request.ttl_ms
+
+    async def check(self, call: Call, request: CheckCut) -> int:
+        """It only reads, so hibernating shards stay asleep. A merge may count as a change."""
+        self._shards.router.require(Feature.ARCHIVE)
+        token = self._token(call, request)
+        revisions = await self._apply(call, request, lambda start, end: ReadPin(0, start, end, 0, token.pin))
+        starts = sorted(revisions)
+        for start, end in zip(starts, [*starts[1:], request.end], strict=True):
+            if any(revision != revisions[start] for _, _, revision in token.position.within(start, end)):
+                return 1
+        return 0
+
+    def _token(self, call: Call, request: RenewSnapshot) -> SnapshotToken:
         token = SnapshotToken.decode(request.token, origin_of(self._cluster, call.keyspace))
         if (token.position.start, token.position.end) != (request.start, request.end):  # which the gate has checked
             raise Invalid("the snapshot has another key range")
+        return token
+
+    async def _apply(self, call: Call, request: RenewSnapshot, step: _Step) -> dict[bytes, Result]:
         deadline = asyncio.get_running_loop().time() + call.timeout_ms / 1_000
-        keys = _Range(self._shards, call.keyspace, request.start, request.end)
-        await keys.apply(lambda start, end: ChangePin(0, start, end, request.ttl_ms, token.pin), deadline)
-        return request.ttl_ms
+        return await _Range(self._shards, call.keyspace, request.start, request.end).apply(step, deadline)
 
 
 class _Range:
@@ -92,9 +121,9 @@ class _Range:
                 count += 1
         return max(1, count)
 
-    async def take(self, pin: bytes, ttl_ms: int, deadline: float) -> Position:
+    async def take(self, pin: _Step, deadline: float) -> Position:
         while True:
-            pinned = await self.apply(lambda start, end: ChangePin(0, start, end, ttl_ms, pin, create=True), deadline)
+            pinned = await self.apply(pin, deadline)
             if len(pinned) == 1 and isinstance(revision := pinned[self._start], int) and revision != UNSETTLED:
                 return Position([(self._start, revision)], self._end)  # one entry is one moment
             began = self._loop.time()
@@ -119,18 +148,19 @@ class _Range:
         except KVError:
             self.clean_up(lambda start, end: Resolve(0, start, end, attempt, None))
             raise
-        confirmed = Position([(self._start, 0)], self._end)
-        for resolved in unlocked.values():
-            assert isinstance(resolved, Resolved)
-            for receipt in resolved.receipts:
-                confirmed.advance(receipt.start, receipt.end, 1)
-        if confirmed.pieces() != [(self._start, 1)]:
-            raise Unavailable("the snapshot's locks expired before all were held", definite=True)
         pieces = []
         for start, prepared in locked.items():
             assert isinstance(prepared, Prepared)
             pieces.append((start, prepared.revision))
-        return Position(sorted(pieces), self._end)
+        position, confirmed = Position(sorted(pieces), self._end), Position([(self._start, 0)], self._end)
+        for resolved in unlocked.values():
+            assert isinstance(resolved, Resolved)
+            for receipt in resolved.receipts:
+                confirmed.advance(receipt.start, receipt.end, 1)
+                position.advance(receipt.start, receipt.end, receipt.revision)  # 0 unless the shard has a cut
+        if confirmed.pieces() != [(self._start, 1)]:
+            raise Unavailable("the snapshot's locks expired before all were held", definite=True)
+        return position
 
     def clean_up(self, step: _Step) -> None:
         async def run() -> None:
@@ -156,7 +186,7 @@ class _Range:
                         running.append(self._loop.create_task(run(route.end, end)))
                         end = route.end
                     async with slots:
-                        results[start] = await self._shards.write(self._keyspace, step(start, end), route=routes[0])
+                        results[start] = await self._send(step(start, end), routes[0])
                     return
                 except KVError as error:
                     if error.info.retry == Retry.NEVER or error.message == TOO_MANY_PINS.message:
@@ -177,3 +207,8 @@ class _Range:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
         return results
+
+    async def _send(self, operation: Mutation | ReadPin, route: Route) -> Result:
+        if isinstance(operation, ReadPin):
+            return await self._shards.read(self._keyspace, operation, route=route)
+        return await self._shards.write(self._keyspace, operation, route=route)

@@ -3,8 +3,8 @@
 A batch's conditions and Gets see the state before the batch; its writes then apply in order. A Mismatch therefore
 carries a value that really existed, and the last write to a key wins.
 
-Invariant: the revision rises by one per operation or batch that changes data; only a restore raises it further. It
-           never decreases, and no record's revision exceeds it.
+Invariant: the revision rises by one per operation or batch that changes data, and per note (change_log.py); only a
+           restore raises it further. It never decreases, and no record's revision exceeds it.
 Invariant: an operation that returns Failure or Mismatch changes nothing.
 Invariant: entries are atomic. A storage error rolls the shard back to the previous entry, where it can still be
            flushed.
@@ -49,13 +49,14 @@ from kvstore.operations import (
     Txn,
 )
 from kvstore.operations.clipping import fits
-from kvstore.operations.snapshots import ChangePin, Lifetime
+from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
 from kvstore.state import change_limits
-from kvstore.state.change_log import ChangeLog, EtcdChangeLog
+from kvstore.state.change_log import ChangeLog, EtcdChangeLog, lease_note, ttl_note
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
+from kvstore.state.lease_records import Lease
 from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
 from kvstore.state.maintenance import RULES_0_4
@@ -224,7 +225,7 @@ class Executor:
             case DeleteRange() | Scan():
                 start, end = self.bounds(operation.start, operation.end)
                 return self.start <= start <= end <= self.end
-            case Prepare() | ChangePin():
+            case Prepare() | ChangePin() | ReadPin():
                 start, end = self.user_bounds
                 return start <= operation.key and (not end or b"" < operation.end <= end)
             case Restore():
@@ -318,8 +319,22 @@ class Executor:
         key = self.prefix + operation.key
         if (record := self.store.get(key)) is None:
             return 0
-        self._time(key, operation.ttl_ms)
+        log = self.log
+        if log is None or not log.takes_notes:
+            self._time(key, operation.ttl_ms)
+        elif operation.ttl_ms or self.timers.get(key) or self.leases.of_key(key):
+            self.revision += 1
+            self._record_lifetime(key, self.revision)
+            self._time(key, operation.ttl_ms)
+            log.add(ttl_note(operation.key, self.revision, record))
         return record.mod_revision
+
+    def note_lease(self, home: bytes, ended: Lease | None) -> None:
+        """Record that the lease with this full home key was granted, or is about to end."""
+        if self.log is not None and self.log.takes_notes:
+            self.revision += 1
+            before = b"" if ended is None else ended.encode().value
+            self.log.add(lease_note(home[KEYSPACE_PREFIX_BYTES:], self.revision, before))
 
     def expire(self, timers: Sequence[tuple[bytes, int]]) -> None:
         """Delete the keys that still have these timers. The leader repeats the step for those that are left over."""

@@ -4,6 +4,10 @@ A revision that is too large for one block is *divided* by key into parts, which
 is then an index with the first key of each part. The index lists them as changes of revision 0, so a reader that takes
 the changes after some revision from every stored record needs no special case.
 
+While a shard has the pin of a cut, what changes no record also takes a revision and is stored, as a *note*. The note of
+a TTL change has the unchanged record as `previous`. That of a grant or end of a lease has its home key and no
+`previous`. Notes are not events: only backups and overlays read them.
+
 Invariant: changes are ordered by revision and key, with at most one per key and revision.
 Invariant: a block holds whole revisions. A block or part fits in a response and in a snapshot chunk.
 Invariant: changes that exceed a bound are never dropped silently: `complete` turns false, which compacts the history.
@@ -59,6 +63,7 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
     full_bytes: int = sys.maxsize
     """Apply refuses further writes once `previous_bytes` exceeds this."""
     pin_room: int = sys.maxsize  # likewise for large writes only; see `History.pin_room`
+    takes_notes: bool = False
     changes: list[Change] = []
     complete: bool = True
     previous_bytes: int = 0
@@ -70,6 +75,9 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
                 self.complete = False
                 return
         self.changes.append(change)
+
+    def events(self) -> list[Change]:
+        return [one for one in self.changes if not is_note(one)] if self.takes_notes else self.changes
 
     def combine(self, revision: int) -> None:
         """Reduce the writes of the latest revision to their net effect, in key order."""
@@ -197,6 +205,23 @@ def _found(found: Found | None, lease: int, order: int) -> Found | None:
     if found is None or not (lease or order):
         return found
     return EtcdFound(found.value, found.mod_revision, found.create_revision, found.version, lease, order)
+
+
+def ttl_note(key: bytes, revision: int, record: Found) -> Change:
+    return Change(key, revision, Found(b"", 0, 0, 0), record)
+
+
+def lease_note(home: bytes, revision: int, ended: bytes) -> Change:
+    """`ended` is the encoded lease as it was before its end, or empty for a grant."""
+    return Change(home, revision, Found(ended, 0, 0, 0), None)
+
+
+def is_note(change: Change) -> bool:
+    return change.record is not None and not change.record.mod_revision
+
+
+def is_lease_note(change: Change) -> bool:
+    return change.previous is None and is_note(change)
 
 
 def plain(found: Found | None) -> Found | None:

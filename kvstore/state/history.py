@@ -127,14 +127,20 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     def headroom(self, shard: ShardDescriptor, settings: Settings) -> tuple[int, int, int]:
         """Exclusive bounds on the bytes added, the timestamp and the revision, within which any number of calls to
         `extended` equal one call to `grown`."""
-        if self.pins or not settings.retains or not 0 < len(self.spans) <= SPANS_MAX:
+        if not settings.retains or not 0 < len(self.spans) <= (SPANS_MAX // 2 if self.pins else SPANS_MAX):
             return 0, 0, 0
         last = self.spans[-1]
         if (last.origin, last.version) != (shard.id, shard.version):
             return 0, 0, 0
-        size = min(settings.history_bytes // SPANS_PER_LIMIT - last.size, settings.history_bytes - self.size)
+        size_max, stamp_max = settings.history_bytes, last.first_stamp + settings.history_ms // SPANS_PER_LIMIT
+        earlier = self.spans[:-1]  # the last span is pinned if any is
+        if self.size > size_max and self._is_pinned(min(earlier, key=_age, default=last)) and self.trimmed() is self:
+            # `compacted` can drop nothing until a pin expires. Up to this size, `pin_room` is linear.
+            size_max += PINNED_BYTES_MAX // 4
+            stamp_max = min(stamp_max, *[pin.until for pin in self.pins])
+        size = min(settings.history_bytes // SPANS_PER_LIMIT - last.size, size_max - self.size)
         size = min(size, settings.large_bytes - (last.size if last.first_stamp == last.last_stamp else 0))
-        return size, last.first_stamp + settings.history_ms // SPANS_PER_LIMIT, last.upto + GAP_MAX
+        return size, stamp_max, last.upto + GAP_MAX
 
     def grown(self, upto: int, stamp: int, size: int) -> History:
         """Add blocks to the last span."""

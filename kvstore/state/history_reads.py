@@ -27,7 +27,7 @@ from kvstore.operations import (
     KeyHistory,
     ReadChanges,
 )
-from kvstore.state.change_log import INDEX, PART, Divided, decode_block, plain
+from kvstore.state.change_log import INDEX, PART, Divided, decode_block, is_note, plain
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span
 from kvstore.state.overlay import Overlay
@@ -124,7 +124,7 @@ class HistoryReader:
         changes = [
             change if previous else Change(change.key, change.revision, change.record, None)
             for change in decode_block(data)
-            if change.revision > after and start <= change.key and (not end or change.key < end)
+            if change.revision > after and start <= change.key and (not end or change.key < end) and not is_note(change)
         ]
         self._budget -= len(data) + CHANGE_COST_BYTES * len(changes)
         return changes
@@ -221,7 +221,7 @@ class HistoryReader:
             self._budget -= len(data) // SEARCH_DISCOUNT
             return []
         self._budget -= len(data)
-        return [change for change in decode_block(data) if change.key == key]
+        return [change for change in decode_block(data) if change.key == key and not is_note(change)]
 
     def _part(self, divided: Divided, number: int) -> bytes:
         part = self._store.get(part_key(divided.origin, divided.revision, number))

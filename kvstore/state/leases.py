@@ -88,6 +88,7 @@ class Keys(Protocol):
 
     def is_locked(self, key: bytes) -> bool: ...
     def delete_keys(self, keys: Sequence[bytes], bytes_max: int = 0) -> int: ...
+    def note_lease(self, home: bytes, ended: Lease | None) -> None: ...
 
 
 class Leases:
@@ -254,6 +255,7 @@ class Leases:
                 return 0
             lease = Lease(operation.lease, operation.ttl_ms, operation.owner)
             self._put(LEASES + key, lease.encode())
+            self._shard.note_lease(key, None)
             return self._renew(key, lease)
         if lease is not None and (denied := self.denial(key, lease, operation.owner)) is not None:
             return denied
@@ -304,6 +306,7 @@ class Leases:
 
     def _end(self, home: bytes, lease: Lease) -> int:
         """This never waits for a lock, so a stream of attaching transactions cannot keep a lease alive."""
+        self._shard.note_lease(home, lease)
         lease.ended = True
         self._put(LEASES + home, lease.encode())
         self.timers.cancel(home)

@@ -19,7 +19,7 @@ from kvstore.base.limits import MIB
 from kvstore.operations import Found
 from kvstore.operations.keys import EtcdFound
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import Divided, decode_pinned_block, plain
+from kvstore.state.change_log import Divided, decode_pinned_block, is_lease_note, plain
 from kvstore.state.history import Span
 
 OVERLAY_BYTES_MAX = 8 * MIB
@@ -65,6 +65,8 @@ class Overlay:
         for change in decode_pinned_block(block):
             key = change.key
             if change.revision > self.revision and key not in self.replaced and self.serves(key, reverse=False):
+                if is_lease_note(change):
+                    continue
                 if type(previous := change.previous) is EtcdFound:
                     self.replaced[key] = Replaced(plain(previous), (change.lifetime[0], previous.lease), previous.lease)
                 else:

@@ -144,6 +144,8 @@ class Participant:
         elif parts:
             intents = [one for part in parts for one in (part.then if branch == "then" else part.otherwise)]
             revision = apply_intents(self._executor, intents)
+            if attempt.anchor is None and (log := self._executor.log) is not None and log.takes_notes:
+                revision = self._executor.revision  # for a cut; see service/snapshots.py
             receipts = [Receipt(part.start, part.end, revision) for part in parts]
             self._store(attempt, {_receipt_seq(one): Resolved([one], None) for one in receipts})
         receipts = [result.receipts[0] for result in self._outcomes(attempt) if isinstance(result, Resolved)]

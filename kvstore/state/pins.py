@@ -18,7 +18,7 @@ from kvstore.base.errors import Code
 from kvstore.base.key_ranges import overlap
 from kvstore.base.position import Position
 from kvstore.operations import Failure
-from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.snapshots import ChangePin, PinCut
 
 PINS_MAX = 256  # per shard; a merge may exceed it
 
@@ -29,12 +29,13 @@ PIN_IN_SESSION: Final = Failure(int(Code.INVALID), "A pin cannot be changed in a
 TOO_MANY_PINS: Final = Failure(int(Code.OVERLOADED), f"A shard can have at most {PINS_MAX} open snapshots.")
 
 
-class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     id: bytes
     start: bytes
     end: bytes
     revision: int  # the changes after it are kept
     until: int  # a timestamp
+    cut: bool = False  # the shard records notes; omitted otherwise, so that 0.3 can read the image
 
 
 Pins = tuple[Pin, ...]
@@ -56,6 +57,14 @@ def is_pinned(pins: Pins, start: bytes, end: bytes, revision: int) -> bool:
     return not _gaps((pin for pin in pins if pin.revision <= revision), start, end)
 
 
+def keeps_cut(pins: Pins, pin: bytes, start: bytes, end: bytes, revision: int) -> bool:
+    """Whether this pin of a cut has kept every change of the range since the revision.
+
+    No other pin can vouch for that: without one, a TTL, a lease or an import changes the shard at the same revision.
+    """
+    return is_pinned(tuple(one for one in pins if one.cut and one.id == pin), start, end, revision)
+
+
 def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> Pins | Failure:
     start, end, until = operation.start, operation.end, stamp + operation.ttl_ms
     own = [pin for pin in pins if pin.id == operation.pin and overlap(start, end, pin.start, pin.end)]
@@ -67,7 +76,7 @@ def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> P
             return PIN_LOST
         if len(pins) >= PINS_MAX:
             return TOO_MANY_PINS
-        own += [Pin(operation.pin, *gap, revision, until) for gap in gaps]
+        own += [Pin(operation.pin, *gap, revision, until, type(operation) is PinCut) for gap in gaps]
     return others + tuple(replace(pin, until=until) for pin in own)
 
 

@@ -30,7 +30,7 @@ from kvstore.operations import (
 )
 from kvstore.operations.etcd import EtcdRead
 from kvstore.operations.leases import LeaseInfo, LeasePage, LeaseRead
-from kvstore.operations.snapshots import OfRange, ScanAt
+from kvstore.operations.snapshots import UNSETTLED, OfRange, ReadPin, ScanAt
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
@@ -40,6 +40,7 @@ from kvstore.state.history_reads import HistoryReader
 from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
 from kvstore.state.past_scan import scan_at
+from kvstore.state.pins import PIN_LOST, keeps_cut
 from kvstore.state.reads import read_page, scan_result
 
 STEP_KEYS = 64  # gets between checks of the loaded size
@@ -106,7 +107,7 @@ def _execute(
         elif not executor.covers(operation):
             return None
         elif isinstance(operation, OfRange | TakeTurn):
-            results.append(NOT_ALONE)
+            results.append(_read_pin(executor, history, operation) if type(operation) is ReadPin else NOT_ALONE)
         elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
             page = scan_page(executor, operation)
             loaded += _size(page)
@@ -133,6 +134,12 @@ def _execute(
                 assert isinstance(operation, KeyHistory)
                 results.append(past.key_history(operation))
     return results
+
+
+def _read_pin(executor: Executor, history: History | None, read: ReadPin) -> int | Failure:
+    if history is None or not keeps_cut(history.pins, read.pin, read.start, read.end, executor.revision):
+        return PIN_LOST
+    return UNSETTLED if executor.locks.blocks([Access(read.start, read.end, False)]) else executor.revision
 
 
 def _check_size(loaded: int) -> None:

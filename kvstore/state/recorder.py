@@ -76,7 +76,7 @@ class Recorder:
     def begin_changes(self) -> None:
         executor, history = self._executor, self._history
         settings = executor.settings
-        pinned = history is not None and history.pins
+        pinned = () if history is None else history.pins
         # Headroom implies retention, and is cheaper to check.
         if settings is None or not (self._room > 0 or self.observer is not None or settings.retains or pinned):
             executor.log = None
@@ -87,12 +87,14 @@ class Recorder:
         else:
             log = ChangeLog(executor.revision, lifetimes)
         executor.log = log
+        if pinned:
+            log.takes_notes = any([pin.cut for pin in pinned])
         if executor.rules >= RULES_0_4:
             log.divides = True
             if self._room > 0 or settings.retains or pinned:
                 log.full_bytes = change_limits.ENTRY_REPLACED_BYTES_MAX - self._replaced
-            if history is not None and pinned:  # pins leave no headroom, so `history` is current
-                log.pin_room = history.pin_room(settings)
+            if history is not None and pinned:
+                log.pin_room = history.pin_room(settings) - self._growth[2]  # exact within the headroom
         elif settings.etcd and settings.retains:
             log.full_bytes = change_log.PREVIOUS_BYTES_MAX - change_log.REVISION_BYTES_MAX
 
@@ -129,7 +131,7 @@ class Recorder:
                 self._room, self._stamp_max, self._revision_max = new.headroom(shard, settings)
                 self._version = shard.version
         if log is not None and self.observer is not None and revision > log.after:
-            delta = Delta(history.floors[0][0], history.end, log.after, revision, log.changes)
+            delta = Delta(history.floors[0][0], history.end, log.after, revision, log.events())
             self._observed.append(delta if log.complete else None)
 
     def retain(self, step: Configure | Compact) -> None:

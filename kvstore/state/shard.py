@@ -26,7 +26,7 @@ from kvstore.operations import (
     Result,
     Scan,
 )
-from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.snapshots import ChangePin, PinCut
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.command import (
     BarMerge,
@@ -486,7 +486,7 @@ class ShardState:
             self._maintain(decoded.write)
         return [
             self._recorder.change_pin(one)
-            if type(one) is ChangePin
+            if type(one) is ChangePin or type(one) is PinCut
             else dispatch(self._executor, self._sessions, self._recorder, one)
             for one in decoded.operations
         ]

@@ -223,6 +223,12 @@ class RangeView(Protocol):
         Raises DamagedRecord, SnapshotLost.
         """
 
+    def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record | None]]:
+        """Likewise, for a part of one of the view's ranges."""
+
+    def get(self, key: bytes) -> Record | None:
+        """A key in one of the view's ranges. Raises like `records`."""
+
     def close(self) -> None: ...
 
 
@@ -327,8 +333,8 @@ class StateStore(Protocol):
         `sessions=False`, which limits the chunks to users' records: no sessions, planes or history.
         """
 
-    def open_view(self, header: SnapshotHeader) -> RangeView:
-        """The records of the header's range, then those of its planes, as they are now."""
+    def open_view(self, header: SnapshotHeader, ranges: Sequence[tuple[bytes, bytes]] = ()) -> RangeView:
+        """The records of these sorted ranges as they are now; by default, of the header's range and its planes."""
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         """Whether the range has few enough unflushed changes for an install or destruction to drop in one step."""

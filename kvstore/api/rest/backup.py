@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
+from typing import NamedTuple
 from urllib.parse import quote, quote_from_bytes
 
 import aiohttp
@@ -26,6 +28,8 @@ from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import INT64_MAX, integer_in, query_of
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.backup.frames import (
+    FORMAT,
+    INCREMENT_FORMAT,
     Kind,
     PieceEnd,
     PieceHeader,
@@ -46,6 +50,7 @@ from kvstore.base.limits import (
 from kvstore.base.metrics import Metrics
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shares import Shares
+from kvstore.operations.snapshots import PIN_ID_BYTES
 from kvstore.operations.traits import SCANNED_PER_COST
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 from kvstore.service.protocol import Backups, BackupSource, DataService
@@ -61,6 +66,43 @@ STREAMS_MAX = 8  # so one keyspace can have four
 READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
 PROGRESS_BYTES = 16 * MIB  # 28 kB/s: the parallel streams of one backup may share a slow link
 TOO_SLOW = f"timed out: less than {PROGRESS_BYTES // MIB} MiB were sent in {SNAPSHOT_SECONDS_MAX} s"
+
+
+_PIN = re.compile(rb"[0-9a-f]{%d}" % (2 * PIN_ID_BYTES))
+
+
+class _Wanted(NamedTuple):
+    """The query of a request."""
+
+    start: bytes
+    end: bytes
+    revision: int | None
+    since: int | None
+    pin: bytes | None
+
+    @classmethod
+    def parse(cls, query: Mapping[str, bytes]) -> _Wanted:
+        """Raises Invalid or TooLarge."""
+        start, end, pin = query.get("start", b""), query.get("end", b""), query.get("pin")
+        revision, since = (
+            integer_in(query, name, 0, low=0, high=INT64_MAX) if name in query else None
+            for name in ("revision", "since")
+        )
+        if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
+            raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
+        if end and start >= end:
+            raise Invalid("the range start must be less than its end")
+        if pin is not None and (revision is None or not _PIN.fullmatch(pin)):
+            raise Invalid(f"pin requires revision, and must be {2 * PIN_ID_BYTES} lowercase hexadecimal digits")
+        if since is not None and (pin is None or revision is None or revision < since):
+            raise Invalid("since requires the pin of its cut, and a revision that is at least as high")
+        return cls(start, end, revision, since, None if pin is None else bytes.fromhex(pin.decode()))
+
+    def path(self, shard: int) -> str:
+        query = f"start={quote_from_bytes(self.start, '')}&end={quote_from_bytes(self.end, '')}"
+        optional = {"revision": self.revision, "since": self.since, "pin": self.pin.hex() if self.pin else None}
+        query += "".join([f"&{name}={value}" for name, value in optional.items() if value is not None])
+        return f"/v1/shards/{shard}/backup?{query}"
 
 
 class BackupEndpoint:
@@ -85,30 +127,29 @@ class BackupEndpoint:
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
         shard = shard_of(request)
-        query = query_of(request, frozenset({"start", "end", "revision"}))
-        revision = integer_in(query, "revision", 0, low=0, high=INT64_MAX) if "revision" in query else None
-        start, end = query.get("start", b""), query.get("end", b"")
-        if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
-            raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
-        if end and start >= end:
-            raise Invalid("the range start must be less than its end")
+        start, end, revision, since, pin = wanted = _Wanted.parse(query_of(request, frozenset(_Wanted._fields)))
         try:
-            source = await self._backups.open(shard, start, end)
+            if since is None:
+                source = await self._backups.open(shard, start, end)
+            else:
+                assert revision is not None
+                assert pin is not None
+                source = await self._backups.open_increment(shard, start, end, since=since, revision=revision, pin=pin)
         except NotFound:
             routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
             addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
             if not addresses:
                 raise
             keyspace = next(route.keyspace for route in routes if route.id == shard)
-            return await self._relay.relay(request, addresses, shard, start, end, revision, keyspace=keyspace)
+            return await self._relay.relay(request, addresses, shard, wanted, keyspace=keyspace)
         try:
-            if revision is not None:
-                await source.rewind(revision)
+            if revision is not None and since is None:
+                await source.rewind(revision, pin)
             response = web.StreamResponse(headers={"Content-Type": BACKUP})
             await response.prepare(request)
             try:
                 async with progress_deadline() as sent:
-                    await self._stream(source, response, sent)
+                    await self._stream(source, self._header(source, since), response, sent)
             except (DamagedRecord, SnapshotLost, TimeoutError) as error:
                 reason = str(error) or TOO_SLOW
                 logger.warning("group %d: backup aborted: %s", shard, reason)
@@ -118,8 +159,9 @@ class BackupEndpoint:
             source.close()
         return response
 
-    async def _stream(self, source: BackupSource, response: web.StreamResponse, sent: Callable[[int], None]) -> None:
-        header = self._header(source)
+    async def _stream(
+        self, source: BackupSource, header: PieceHeader, response: web.StreamResponse, sent: Callable[[int], None]
+    ) -> None:
         await response.write(encode_header(header))
         slices = self._service.slices(header.keyspace_name)
         loop = asyncio.get_running_loop()
@@ -146,10 +188,12 @@ class BackupEndpoint:
             await slices.next()
         await response.write(encode_end(PieceEnd(blocks, records, size)))
 
-    def _header(self, source: BackupSource) -> PieceHeader:
+    def _header(self, source: BackupSource, since: int | None) -> PieceHeader:
         descriptor = source.descriptor
         names = {number: name for name, number in self._service.routes()[1].items()}
         return PieceHeader(
+            format=FORMAT if since is None else INCREMENT_FORMAT,
+            since=since,
             cluster=self._cluster_id,
             node=self._node_name,
             keyspace=descriptor.keyspace,
@@ -206,17 +250,14 @@ class BackupRelay:
         request: web.Request,
         addresses: Sequence[str],
         shard: int,
-        start: bytes,
-        end: bytes,
-        revision: int | None = None,
+        wanted: _Wanted,
         *,
         keyspace: int = 0,
     ) -> web.StreamResponse:
         """From the first address that serves it. Raises Compacted, Overloaded or Unavailable."""
         if not self._shares.allows(keyspace):
             raise ShareExceeded("this node is already forwarding as many backups of the keyspace as it can")
-        path = f"/v1/shards/{shard}/backup?start={quote_from_bytes(start, '')}&end={quote_from_bytes(end, '')}"
-        path += "" if revision is None else f"&revision={revision}"
+        path = wanted.path(shard)
         self._turn += 1  # a retry starts at another replica
         first = self._turn % len(addresses)
         problems = []

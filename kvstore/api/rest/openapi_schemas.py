@@ -153,6 +153,7 @@ def _data_schemas() -> Json:
             }
         ),
         "Snapshot": _object({"snapshot": _TEXT}),
+        "CutChanged": _object({"changed": {"type": "boolean"}}),
         "WatchBody": _object({}, {"resume": {"type": ["string", "null"]}}),
         "Restored": _object({"revision": _COUNT}, {"end": _TEXT, "end_base64": _BASE64}),
         "RangeDeleted": _object({"deleted": _COUNT, "revision": _COUNT, "cursor": cursor}),

@@ -9,17 +9,20 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
-from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of, ttl_in
+from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of, ttl_in
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.cursors import span_of
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.resume_token import origin_of
+from kvstore.operations import Result
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
+    CheckCut,
     RenewSnapshot,
     SnapshotTaken,
     SnapshotToken,
+    TakeCut,
     TakeSnapshot,
     check_snapshot_operation,
 )
@@ -39,10 +42,11 @@ class SnapshotEndpoint:
         self._bodies = bodies
 
     async def take(self, request: web.Request) -> web.Response:
-        query = query_of(request, _PARAMETERS | {"prefix", "start", "end", "ttl"})
+        query = query_of(request, _PARAMETERS | {"prefix", "start", "end", "ttl", "archive"})
         await self._bodies.require_empty(request)
         span = span_of(query, reverse=False)
-        operation = TakeSnapshot(0, span.start, span.end, ttl_in(query) or SNAPSHOT_TTL_MS)
+        kind = TakeCut if flag_in(query, "archive") else TakeSnapshot
+        operation = kind(0, span.start, span.end, ttl_in(query) or SNAPSHOT_TTL_MS)
         check_snapshot_operation(operation)
         taken = await self._call(request, query).read(operation)
         assert type(taken) is SnapshotTaken, f"taking a snapshot returned {type(taken).__name__}"
@@ -55,12 +59,21 @@ class SnapshotEndpoint:
     async def release(self, request: web.Request) -> web.Response:
         return await self._keep(request, query_of(request, _PARAMETERS), 0)
 
+    async def changed(self, request: web.Request) -> web.Response:
+        changed = await self._send(request, query_of(request, _PARAMETERS), CheckCut, 0)
+        return document(request, {"changed": bool(changed)})
+
     async def _keep(self, request: web.Request, query: dict[str, bytes], ttl_ms: int) -> web.Response:
+        await self._send(request, query, RenewSnapshot, ttl_ms)
+        return document(request, {"ttl": ttl_ms / 1_000})
+
+    async def _send(
+        self, request: web.Request, query: dict[str, bytes], kind: type[RenewSnapshot], ttl_ms: int
+    ) -> Result:
         body = await self._bodies.read(request, self._limits.request_bytes_max, "body")
         token = decode_json(msgspec.json.Decoder(_Body).decode, body, "body").snapshot
         position = SnapshotToken.decode(token).position
-        await self._call(request, query).read(RenewSnapshot(0, position.start, position.end, ttl_ms, token))
-        return document(request, {"ttl": ttl_ms / 1_000})
+        return await self._call(request, query).read(kind(0, position.start, position.end, ttl_ms, token))
 
     def _call(self, request: web.Request, query: dict[str, bytes]) -> Call:
         keyspace = decode_name(segment_of(request, 3), "keyspace")

@@ -26,30 +26,41 @@ class LayeredView:
     """Implements `protocol.RangeView`."""
 
     def __init__(
-        self, flushed: SnapshotReader, tables: Sequence[MemTable], free: Callable[[Iterator[None]], None]
+        self,
+        flushed: SnapshotReader,
+        tables: Sequence[MemTable],
+        free: Callable[[Iterator[None]], None],
+        ranges: Sequence[tuple[bytes, bytes]] = (),
     ) -> None:
         """`tables`: oldest first. `free`: see `StateStore.free`."""
         self._flushed = flushed
         self._free = free
-        self._ranges = plane_ranges(flushed.header.start, flushed.header.end)
-        self._runs: list[Iterator[bytes]] = []
+        self._ranges = ranges or plane_ranges(flushed.header.start, flushed.header.end)
+        self._runs: list[tuple[bytes, ...]] = []
         self._layers = [self._copy(table) for table in tables]
 
     def _copy(self, table: MemTable) -> dict[bytes, Held]:
         data = table.data
-        runs = map(tuple, table.ordered_runs())  # copies only the tail, which is the one mutable run
+        runs = [tuple(run) for run in table.ordered_runs()]  # copies only the tail, which is the one mutable run
         spans = [
             (run, range(bisect_left(run, low), bisect_left(run, high))) for run in runs for low, high in self._ranges
         ]
-        self._runs += [map(run.__getitem__, span) for run, span in spans]
+        self._runs += runs
         if LOOKUP_COST * sum(len(span) for _, span in spans) > len(data):
             return data.copy()
         return {key: data.get(key, ABSENT) for run, span in spans for key in run[span.start : span.stop]}
 
     def __iter__(self) -> Iterator[tuple[bytes, Record | None]]:
-        changed = (key for key, _ in groupby(heapq.merge(*self._runs)))
+        return chain.from_iterable(self.records(*bounds) for bounds in self._ranges)
+
+    def get(self, key: bytes) -> Record | None:
+        return self._resolve(key, next((record for _, record in self._flushed.records(key, key + b"\0")), None))
+
+    def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record | None]]:
+        spans = [map(run.__getitem__, range(bisect_left(run, start), bisect_left(run, end))) for run in self._runs]
+        changed = (key for key, _ in groupby(heapq.merge(*spans)))
         pending = next(changed, None)
-        for key, record in chain.from_iterable(self._flushed.records(*bounds) for bounds in self._ranges):
+        for key, record in self._flushed.records(start, end):
             while pending is not None and pending < key:
                 yield pending, self._resolve(pending, None)
                 pending = next(changed, None)

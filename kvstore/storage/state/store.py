@@ -368,11 +368,11 @@ class EnvStateStore(ABC):
         self._snapshots.add(snapshot)
         return snapshot
 
-    def open_view(self, header: SnapshotHeader) -> LayeredView:
+    def open_view(self, header: SnapshotHeader, ranges: Sequence[tuple[bytes, bytes]] = ()) -> LayeredView:
         flushed = LmdbSnapshot(self._env.begin(), header, sessions=False, on_close=self._snapshots.discard)
         self._snapshots.add(flushed)
         tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
-        return LayeredView(flushed, tables, self.free)
+        return LayeredView(flushed, tables, self.free, ranges)
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         return self._tables.count_unflushed(start, end) <= self.forgotten_at_once
