@@ -40,6 +40,7 @@ from kvstore.operations.keys import (
     TxnDone,
 )
 from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult
+from kvstore.operations.past import PastRead, PastResult
 from kvstore.operations.snapshots import (
     ChangePin,
     PageAt,
@@ -87,6 +88,7 @@ ReadOperation = (
     | Count
     | ScanTtls
     | SnapshotRead
+    | PastRead
     | LeaseRead
     | TakeTurn
     | EtcdRead
@@ -114,6 +116,7 @@ Result = (
     | Resolved
     | SnapshotTaken
     | PageAt
+    | PastResult
     | LeaseResult
     | EtcdResult
 )

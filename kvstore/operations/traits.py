@@ -21,13 +21,14 @@ from typing import Any, Literal, NamedTuple, get_args
 from kvstore.base.errors import KVError, TooLarge
 from kvstore.base.limits import COST_BYTES, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX, Limits
 from kvstore.base.versions import ClusterVersion, Feature
-from kvstore.operations import etcd, keys, leases, snapshots, turns, two_phase
+from kvstore.operations import etcd, keys, leases, past, snapshots, turns, two_phase
 from kvstore.operations.etcd_validation import check_etcd_range, check_nested
 from kvstore.operations.imports import Import
 from kvstore.operations.kinds import Mutation, ReadOperation
 from kvstore.operations.validation import check_mutation, check_read, check_seq, check_two_phase
 
 SCANNED_PER_COST = 16  # reading this many neighbouring keys takes as long as one write
+SEARCH_COST = 16  # of finding a time in history; enough for such a read to take turns with other bulk reads
 
 Operation = Mutation | ReadOperation
 Step = Operation | keys.Condition | etcd.Step
@@ -127,6 +128,10 @@ def _page_cost(one: Any, _: KeysIn) -> int:
     return 1 + int(one.limit) // SCANNED_PER_COST
 
 
+def _searched_page_cost(one: Any, keys_in: KeysIn) -> int:
+    return SEARCH_COST + _page_cost(one, keys_in)
+
+
 def _etcd_keys(start: bytes, end: bytes, keys_in: KeysIn) -> int:
     return 1 if end == start + b"\0" else keys_in(start, end, TXN_VISITED_KEYS_MAX)
 
@@ -187,6 +192,7 @@ _SCAN = replace(
     locks=_range_locks,
     cost=lambda one, keys_in: 1 + keys_in(one.start, one.end, one.limit) // SCANNED_PER_COST,
 )
+_PAST = replace(_SCAN, check=lambda one, limits: past.check_past_read(one), since=Feature.FAIRNESS, locks=_nothing)
 _RESTORE = Traits(
     results=(keys.Restored,),
     access="admin",
@@ -310,6 +316,9 @@ TRAITS: dict[type, Traits] = {
         cost=lambda one, keys_in: 1 + SCAN_KEYS_MAX // SCANNED_PER_COST,
     ),
     snapshots.ScanAt: replace(_SCAN, results=(snapshots.PageAt, NoneType), check=_SNAPSHOT.check, locks=_nothing),
+    past.ResolveTime: replace(_PAST, results=(past.TimeResolved, NoneType), cost=lambda one, keys_in: SEARCH_COST),
+    past.ScanPast: replace(_PAST, results=(snapshots.PageAt, NoneType), cost=_searched_page_cost),
+    past.RangeHistory: replace(_PAST, results=(past.RangeChanges, NoneType), cost=_searched_page_cost),
     snapshots.TakeSnapshot: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,)),
     snapshots.RenewSnapshot: replace(_SNAPSHOT, results=(int,), priority=Priority.RENEWAL),
     snapshots.ChangePin: replace(_PIN, priority=Priority.RENEWAL),

@@ -214,7 +214,7 @@ def _read(replica: Replica, request: ReadRequest, operations: Sequence[ReadOpera
     if state is not None and state.merging is not None:
         return refusal(request.frame_id, Code.UNAVAILABLE, "the shard is being merged")
     try:
-        results = None if state is None else state.read(request.version, operations)
+        results = None if state is None else state.read(request.version, operations, replica.stamp_now)
     except TooLarge as error:
         return refusal(request.frame_id, error.code, error.message)
     return replica.refuse_route(request.frame_id, request.operations) if results is None else results

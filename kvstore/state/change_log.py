@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class PinnedChange(Change, gc=False, frozen=True):
-    """A change as stored while the shard has pins. Decoding it as a Change ignores the extra field."""
+    """A change as stored if a replaced key has a TTL or lease. Decoding it as a Change ignores the extra field."""
 
     lifetime: Lifetime = (0, 0)  # of the previous record
 
@@ -58,8 +58,9 @@ _decode_pinned = msgspec.msgpack.Decoder(list[PinnedChange]).decode
 class ChangeLog(msgspec.Struct, eq=False, gc=False):
     after: int  # the shard's revision before the first change
     lifetimes: dict[tuple[bytes, int], Lifetime] | None
-    """By user key and revision: the key's lifetime before that change. None unless the shard has pins."""
+    """By user key and revision: the key's lifetime before that change. Before the rules of 0.4, None without pins."""
     divides: bool = False  # the shard follows the rules of 0.4
+    stamp: int = 0  # of the entry, under those rules; its blocks store it as their create revision
     full_bytes: int = sys.maxsize
     """Apply refuses further writes once `previous_bytes` exceeds this."""
     pin_room: int = sys.maxsize  # likewise for large writes only; see `History.pin_room`
@@ -103,7 +104,7 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
             data = self._encode(changes) if self.lifetimes else _encode(changes)
             if len(data) <= BLOCK_BYTES:
                 last = changes[-1].revision
-                return [(block_key(origin, last), Record(data, last, 0, 0))]
+                return [(block_key(origin, last), Record(data, last, self.stamp, 0))]
         return self._several_blocks(origin)
 
     def _several_blocks(self, origin: int) -> list[tuple[bytes, Record]]:
@@ -112,13 +113,13 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
         for size, changes in _packed(revisions):
             last = changes[-1].revision
             if size <= REVISION_BYTES_MAX:
-                records.append((block_key(origin, last), Record(self._encode(changes), last, 0, 0)))
+                records.append((block_key(origin, last), Record(self._encode(changes), last, self.stamp, 0)))
             elif self.divides:
                 parts = [part for _, part in _packed([one] for one in changes)]
                 index = _encode([Change(part[0].key, 0, None, None) for part in parts])
-                records.append((block_key(origin, last), Record(index, last, 0, INDEX)))
+                records.append((block_key(origin, last), Record(index, last, self.stamp, INDEX)))
                 for number, part in enumerate(parts):
-                    records.append((part_key(origin, last, number), Record(self._encode(part), last, 0, PART)))
+                    records.append((part_key(origin, last, number), Record(self._encode(part), last, self.stamp, PART)))
             else:
                 self.complete = False
                 return []

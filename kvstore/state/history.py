@@ -6,6 +6,8 @@ deletes the blocks that no shard lists. An etcd client's compaction also shorten
 
 Invariant: every change of a key above the key's floor is in a span.
 Invariant: spans are sorted by `after`. A key's revision only rises, so this is the order of each key's changes.
+Invariant: under the rules of 0.4, every change with a timestamp from `since` on is above the floor, and its block has
+           that timestamp. Under older rules `since` is 0.
 Invariant: no pin is below the floor of its range. Compaction that has to pass a pin drops it.
 Invariant: with `grace`, a large entry counts towards the size limit only after GRACE_MS, so that it does not evict what
            watchers have yet to read, including itself. Pins and grace together add at most PINNED_BYTES_MAX.
@@ -13,7 +15,7 @@ Invariant: with `grace`, a large entry counts towards the size limit only after 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -77,11 +79,20 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     size: int = 0
     pins: Pins = ()
     compaction: int = 0  # in an etcd keyspace, only pins can read below this revision; its own changes are kept
+    since: int = 0  # the oldest readable time; time_reads.py refines it after an etcd client's compaction
 
     @classmethod
     def empty(cls, shard: ShardDescriptor, revision: int) -> History:
         start, end = user_bounds(shard)
         return cls(((start, revision),), end)
+
+    def timed(self, stamp: int) -> History:
+        """Make the times after this entry readable, unless earlier ones are. Requires the rules of 0.4."""
+        return self if self.since else replace(self, since=stamp + 1)
+
+    def _since_after(self, stamps: Iterable[int]) -> int:
+        """`since`, once changes with these timestamps are gone."""
+        return self.since and max([self.since, *(stamp + 1 for stamp in stamps)])
 
     @property
     def compacted_revision(self) -> int:
@@ -146,7 +157,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         """Add blocks to the last span."""
         last = self.spans[-1]
         spans = (*self.spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
-        return History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction)
+        return History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction, self.since)
 
     def _is_complete(self, span: Span, settings: Settings, stamp: int) -> bool:
         if self.pins and (not settings.retains or 2 * len(self.spans) > SPANS_MAX):  # pins must not run out of spans
@@ -197,7 +208,8 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             floor.advance(span.start, span.end, span.upto)
         if len(spans) == len(live.spans):
             return live
-        history = _history(floor, spans, live.pins)
+        dropped = sorted(live.spans, key=_age, reverse=True)[len(spans) :]
+        history = _history(floor, spans, live.pins, live._since_after(span.last_stamp for span in dropped))
         if settings.etcd:
             first = history.floors[0][1] + bool(spans)  # never a future revision
             return replace(history, compaction=max(self.compaction, first)).trimmed()
@@ -216,27 +228,31 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             spans[0] = replace(span, after=after, size=span.size * (span.upto - after) // (span.upto - span.after))
         floor = self.floor()
         floor.advance(floor.start, floor.end, after)
-        return replace(_history(floor, spans, self.pins), compaction=self.compaction)
+        gone = [one.last_stamp if one.upto <= after else one.first_stamp for one in self.spans if one.after < after]
+        return replace(_history(floor, spans, self.pins, self._since_after(gone)), compaction=self.compaction)
 
     def narrowed(self, shard: ShardDescriptor) -> History:
         """The history of one half of a split."""
         start, end = user_bounds(shard)
         floor = Position([(low, revision) for low, _, revision in self.floor().within(start, end)], end)
         spans = [span for span in self.spans if overlap(start, end, span.start, span.end)]
-        return _history(floor, spans, clipped(self.pins, start, end))
+        return _history(floor, spans, clipped(self.pins, start, end), self.since)
 
     def joined(self, right: History) -> History:
         """The history after a merge. The halves of an earlier split have spans in common."""
         floor = Position(self.floors + right.floors, right.end)
-        return _history(floor, list({*self.spans, *right.spans}), self.pins + right.pins)
+        since = self.since and right.since and max(self.since, right.since)
+        return _history(floor, list({*self.spans, *right.spans}), self.pins + right.pins, since)
 
 
 def _age(span: Span) -> tuple[int, Span]:
     return span.last_stamp, span
 
 
-def _history(floor: Position, spans: Sequence[Span], pins: Pins) -> History:
+def _history(floor: Position, spans: Sequence[Span], pins: Pins, since: int) -> History:
     if len(floor) > FLOORS_MAX:
         floor = Position([(floor.start, max(revision for _, revision in floor.pieces()))], floor.end)
+        since = since and max([since, *(span.last_stamp + 1 for span in spans if span.after < floor.at(floor.start))])
     pins = tuple(pin for pin in pins if all(at <= pin.revision for _, _, at in floor.within(pin.start, pin.end)))
-    return History(tuple(floor.pieces()), floor.end, tuple(sorted(spans)), sum(span.size for span in spans), pins)
+    size = sum(span.size for span in spans)
+    return History(tuple(floor.pieces()), floor.end, tuple(sorted(spans)), size, pins, since=since)

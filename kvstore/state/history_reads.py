@@ -163,12 +163,14 @@ class HistoryReader:
             for block in self._blocks(span, overlay.read_upto(span)):
                 if block.version != INDEX:
                     self._budget -= len(block.value)
-                    overlay.add(span, block.mod_revision, block.value, focus, reverse=reverse)
+                    overlay.add(
+                        span, block.mod_revision, block.value, focus, reverse=reverse, stamp=block.create_revision
+                    )
                     continue
                 divided = Divided(span.origin, block)
                 for number in overlay.parts(span, divided):
                     self._budget -= len(data := self._part(divided, number))
-                    overlay.add(span, divided.revision - 1, data, focus, reverse=reverse)
+                    overlay.add(span, divided.revision - 1, data, focus, reverse=reverse, stamp=block.create_revision)
                     if self._budget <= 0:
                         return False
             if self._budget <= 0 and overlay.read_upto(span) < span.upto:

@@ -30,8 +30,9 @@ ENTRY_BYTES = 256  # Python's overhead
 
 class Replaced(NamedTuple):
     record: Found | None  # None = the key did not exist
-    lifetime: Lifetime  # recorded only under a pin
+    lifetime: Lifetime  # before the rules of 0.4, recorded only under a pin
     lease: int = 0  # recorded only in etcd keyspaces
+    stamp: int = 0  # of the change, if its block has one
 
 
 class Overlay:
@@ -60,7 +61,7 @@ class Overlay:
             yield number
         self._read[span.origin, span.after] = divided.revision
 
-    def add(self, span: Span, last: int, block: bytes, focus: bytes, *, reverse: bool = False) -> None:
+    def add(self, span: Span, last: int, block: bytes, focus: bytes, *, reverse: bool = False, stamp: int = 0) -> None:
         """Add the next block, in the order of spans. The range keeps serving `focus`. Raises DamagedRecord."""
         for change in decode_pinned_block(block):
             key = change.key
@@ -68,9 +69,10 @@ class Overlay:
                 if is_lease_note(change):
                     continue
                 if type(previous := change.previous) is EtcdFound:
-                    self.replaced[key] = Replaced(plain(previous), (change.lifetime[0], previous.lease), previous.lease)
+                    lifetime = change.lifetime[0], previous.lease
+                    self.replaced[key] = Replaced(plain(previous), lifetime, previous.lease, stamp)
                 else:
-                    self.replaced[key] = Replaced(previous, change.lifetime)
+                    self.replaced[key] = Replaced(previous, change.lifetime, 0, stamp)
                 self.size += self._size_of(key)
                 self._keys.append(key)
                 self._sorted = False

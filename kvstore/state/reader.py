@@ -7,7 +7,7 @@ Invariant: a frame stops within one step of loading more than a reply can hold. 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 import msgspec
@@ -30,18 +30,19 @@ from kvstore.operations import (
 )
 from kvstore.operations.etcd import EtcdRead
 from kvstore.operations.leases import LeaseInfo, LeasePage, LeaseRead
+from kvstore.operations.past import PastRead
 from kvstore.operations.snapshots import UNSETTLED, OfRange, ReadPin, ScanAt
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
 from kvstore.state.etcd_reads import EtcdReader, Progress
 from kvstore.state.history import History
-from kvstore.state.history_reads import HistoryReader
 from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
 from kvstore.state.past_scan import scan_at
 from kvstore.state.pins import PIN_LOST, keeps_cut
 from kvstore.state.reads import read_page, scan_result
+from kvstore.state.time_reads import TimeReader
 
 STEP_KEYS = 64  # gets between checks of the loaded size
 LEASE_BYTES = 64  # charged for each listed lease
@@ -53,13 +54,17 @@ NOT_ACTIVATED: Final = Failure(
 
 
 def read(
-    executor: Executor, history: History | None, progress: Progress, operations: Sequence[ReadOperation]
+    executor: Executor,
+    history: History | None,
+    progress: Progress,
+    operations: Sequence[ReadOperation],
+    now_ms: Callable[[], int],
 ) -> list[Result] | None:
     """None if a key or range is outside the shard. A read that has to wait gets LOCKED.
 
     Raises DamagedRecord, or TooLarge, on which clients of all versions divide the frame.
     """
-    results = _execute(executor, history, progress, operations)
+    results = _execute(executor, history, progress, operations, now_ms)
     if results is None or not executor.locks.parts:
         return results
     pairs = zip(operations, results, strict=True)
@@ -74,7 +79,11 @@ def _observed(operation: ReadOperation, result: Result) -> list[Access]:
 
 
 def _execute(
-    executor: Executor, history: History | None, progress: Progress, operations: Sequence[ReadOperation]
+    executor: Executor,
+    history: History | None,
+    progress: Progress,
+    operations: Sequence[ReadOperation],
+    now_ms: Callable[[], int],
 ) -> list[Result] | None:
     prefix, start, end = executor.prefix, executor.start, executor.end
     keys = [prefix + operation.key for operation in operations if type(operation) is Get]
@@ -93,7 +102,7 @@ def _execute(
     if len(keys) == len(operations):
         return cast(list[Result], found)
     gets = iter(found)
-    past: HistoryReader | None = None
+    past: TimeReader | None = None
     etcd: EtcdReader | None = None
     results: list[Result] = []
     for operation in operations:
@@ -108,7 +117,7 @@ def _execute(
             return None
         elif isinstance(operation, OfRange | TakeTurn):
             results.append(_read_pin(executor, history, operation) if type(operation) is ReadPin else NOT_ALONE)
-        elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
+        elif isinstance(operation, Scan) and not isinstance(operation, ScanAt | PastRead):
             page = scan_page(executor, operation)
             loaded += _size(page)
             results.append(scan_result(operation, page, prefix, executor.timers, executor.leases))
@@ -122,9 +131,12 @@ def _execute(
         elif history is None:
             results.append(NOT_ACTIVATED)
         else:
-            past = past or HistoryReader(executor.store, history, prefix, executor.revision)
+            past = past or TimeReader(executor, history)
             if isinstance(operation, ReadChanges):
                 results.append(past.changes(operation))
+            elif isinstance(operation, PastRead):
+                results.append(past.read(operation, now_ms()))
+                loaded += operation.bytes_max if isinstance(operation, ScanAt) else 0
             elif isinstance(operation, ScanAt):
                 results.append(scan_at(operation, executor, past))
                 loaded += operation.bytes_max if operation.keys_only else _size(results[-1])

@@ -81,7 +81,8 @@ class Recorder:
         if settings is None or not (self._room > 0 or self.observer is not None or settings.retains or pinned):
             executor.log = None
             return
-        lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned else None
+        timed = executor.rules >= RULES_0_4
+        lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned or timed else None
         if settings.etcd:
             log: ChangeLog = EtcdChangeLog(executor.revision, lifetimes, lease_of=executor.lease_of)
         else:
@@ -89,8 +90,8 @@ class Recorder:
         executor.log = log
         if pinned:
             log.takes_notes = any([pin.cut for pin in pinned])
-        if executor.rules >= RULES_0_4:
-            log.divides = True
+        if timed:
+            log.divides, log.stamp = True, executor.stamp
             if self._room > 0 or settings.retains or pinned:
                 log.full_bytes = change_limits.ENTRY_REPLACED_BYTES_MAX - self._replaced
             if history is not None and pinned:
@@ -108,7 +109,8 @@ class Recorder:
         kept = self._room > 0 or settings.retains or history.pins
         blocks = log.blocks(executor.descriptor.id) if log is not None and (kept or not log.divides) else []
         if log is None or not log.complete or not kept:
-            self.history = History.empty(executor.descriptor, revision)
+            empty = History.empty(executor.descriptor, revision)
+            self.history = empty.timed(executor.stamp) if history.since else empty
         elif blocks:
             shard, stamp, size = executor.descriptor, executor.stamp, 0
             self._replaced += log.previous_bytes
@@ -150,9 +152,8 @@ class Recorder:
         if settings is not None:
             disk_full = isinstance(step, Compact) and step.keep_bytes > 0
             grace = self._executor.rules >= RULES_0_4
-            self.history = self.history_or_empty().compacted(
-                settings, self._executor.stamp, disk_full=disk_full, grace=grace
-            )
+            history = self.history_or_empty().timed(self._executor.stamp) if grace else self.history_or_empty()
+            self.history = history.compacted(settings, self._executor.stamp, disk_full=disk_full, grace=grace)
         self.begin_changes()
         if settings is not None and settings.etcd:
             self._executor.raise_revision(1)  # that of an empty etcd

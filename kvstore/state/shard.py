@@ -420,7 +420,9 @@ class ShardState:
         if executor.settings is not None:
             history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
             grace = executor.rules >= RULES_0_4
-            self._recorder.history = history.compacted(executor.settings, max(self.stamp, source.stamp), grace=grace)
+            stamp = max(self.stamp, source.stamp)
+            history = history.timed(stamp) if grace else history
+            self._recorder.history = history.compacted(executor.settings, stamp, grace=grace)
         lower, higher = sorted((self, source), key=lambda half: half.revision)
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
@@ -519,14 +521,17 @@ class ShardState:
         assert self._executor.start <= full_key < self._executor.end
         return self._store.get(full_key)
 
-    def read(self, version: int, operations: Sequence[ReadOperation]) -> list[Result] | None:
+    def read(
+        self, version: int, operations: Sequence[ReadOperation], now_ms: Callable[[], int] | None = None
+    ) -> list[Result] | None:
         """Execute the reads, or return None if the epoch differs or a key or range is outside the shard.
 
-        The caller must not read from a frozen shard. Raises DamagedRecord or TooLarge.
+        The caller must not read from a frozen shard. `now_ms` gives the timestamp that a new entry would get.
+        Raises DamagedRecord or TooLarge.
         """
         if version != self.descriptor.version:
             return None
-        return read(self._executor, self.history, self, operations)
+        return read(self._executor, self.history, self, operations, now_ms or (lambda: self.stamp))
 
     def scan(self, operation: Scan) -> Page:
         """The caller has checked range and epoch in the same step (check_keys)."""

@@ -97,6 +97,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")
+_HISTORY = ShardMeta.__struct_fields__.index("history")
 _encode = msgspec.msgpack.Encoder().encode
 _metas = msgspec.msgpack.Decoder(ShardMeta)
 
@@ -104,6 +105,8 @@ _metas = msgspec.msgpack.Decoder(ShardMeta)
 def encode_meta(meta: ShardMeta) -> bytes:
     # Omit unused fields so that older versions can read the image.
     fields = list(msgspec.structs.astuple(meta))
+    if meta.history is not None and not meta.history.since:
+        fields[_HISTORY] = msgspec.structs.astuple(meta.history)[:-1]
     while len(fields) > _FIELDS_ALWAYS and not fields[-1]:
         fields.pop()
     return _FORMAT_BYTE + _encode(fields)

@@ -8,7 +8,7 @@ from kvstore import operations as ops
 from kvstore.api.routes import RULES, route_name
 from kvstore.base.errors import Code
 from kvstore.base.position import Position
-from kvstore.operations import etcd, leases, snapshots, two_phase
+from kvstore.operations import etcd, leases, past, snapshots, two_phase
 from kvstore.operations.imports import Import, ImportStep
 from kvstore.operations.turns import TakeTurn
 from kvstore.service import authenticator
@@ -115,6 +115,7 @@ for end, readers in RANGES:
         (etcd.NestedTxn(0, [etcd.CompareRange(b"a/", "version", ">", 0, end)], []), readers),
         (etcd.NestedTxn(0, [], [etcd.Remove(b"a/", end)]), readers - {"reader"}),
         (snapshots.ScanAt(0, b"a/", end), readers),
+        *[(kind(0, b"a/", end), readers) for kind in (past.ResolveTime, past.ScanPast, past.RangeHistory)],
         (snapshots.TakeSnapshot(0, b"a/", end, 1_000), readers),
         (snapshots.RenewSnapshot(0, b"a/", end, 0, SNAPSHOT), readers),
         (ops.Txn(0, [ops.RangeIs(b"a/", end, [])], []), readers),
