@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from kvstore import __version__
 from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, STALENESS_MS_DEFAULT, STALENESS_MS_MAX
-from kvstore.api.rest.openapi_schemas import RAW, TTL, Json, reference, schemas
+from kvstore.api.rest.openapi_schemas import RAW, TIME, TTL, Json, reference, schemas
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
@@ -177,6 +177,9 @@ def _data_parameters(limits: Limits) -> Json:
         "count": _query("count", flag, "Return the number of keys instead of a page."),
         "historyLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum changes per page."),
         "historyCursor": _query("cursor", revision, "The previous page's cursor: list changes below this revision."),
+        "at": _query("at", TIME, "Read from history as of just before this time, a separate moment in each shard."),
+        "changesSince": _query("since", TIME, "List the changes from this time on."),
+        "changesUntil": _query("until", TIME, "List the changes before this time."),
         "watchKey": _query(
             "key", {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX}, "Watch only this key."
         ),

@@ -176,7 +176,8 @@ _DATA = (
     Route("GET /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.scan, "scan",
           "List one page of a range in key order. Each page is a separate snapshot.",
           _ok("ScanResult", "A page, or a count.", "Kv-Applied-Index", "Kv-Age-Ms"), _PAST_READ,
-          "keyspace prefix start end scanLimit cursor reverse consistency staleness keysOnly count snapshot timeout"),
+          "keyspace prefix start end scanLimit cursor reverse consistency staleness keysOnly count snapshot at "
+          "timeout"),
     Route("DELETE /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.delete, "deleteRange",
           "Delete one page of a range or prefix. Repeat with the cursor to continue.",
           _ok("RangeDeleted"), _WRITE, f"keyspace prefix start end all deleteLimit cursor timeout {_ONCE}"),
@@ -233,6 +234,10 @@ _DATA = (
     Route("GET /v1/history/{keyspace}/{key}", Need.GRANT, lambda api: api.keys.history, "history",
           "List one page of a key's retained changes, newest first.",
           _ok("HistoryPage", "A page."), _PAST_READ, "keyspace key historyLimit historyCursor timeout"),
+    Route("GET /v1/history/{keyspace}", Need.GRANT, lambda api: api.ranges.history, "rangeHistory",
+          "List one page of a range's retained changes, newest first. Each shard's own clock gives their times.",
+          _ok("RangeHistoryPage", "A page."), _PAST_READ,
+          "keyspace prefix start end changesSince changesUntil historyLimit cursor timeout"),
 
     Route("GET /v1/watch/{keyspace}", Need.GRANT, lambda api: api.watch.handle, "watch",
           "Watch a key, prefix or range as server-sent events. See docs/http.md.",

@@ -44,6 +44,7 @@ from kvstore.client.event_buffer import WatchClosed
 from kvstore.client.fence import Fence
 from kvstore.client.lease import Lease, SyncLease
 from kvstore.client.lease_calls import LeaseInfo
+from kvstore.client.past import PastItem
 from kvstore.client.retry import NodeTooOld
 from kvstore.client.snapshot import Snapshot, SyncSnapshot
 from kvstore.client.sync import SyncClient
@@ -70,6 +71,7 @@ from kvstore.operations import (
     TimedPut,
     TxnDone,
 )
+from kvstore.operations.past import TimedChange
 from kvstore.wire.events import Event
 
 __all__ = [
@@ -111,6 +113,7 @@ __all__ = [
     "NotFound",
     "Overloaded",
     "Page",
+    "PastItem",
     "Put",
     "QuotaExceeded",
     "RangeDeleted",
@@ -128,6 +131,7 @@ __all__ = [
     "SyncTransaction",
     "SyncWatch",
     "TLSError",
+    "TimedChange",
     "TimedPage",
     "TimedPut",
     "Timeout",

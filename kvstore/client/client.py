@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from datetime import datetime
 from operator import index
 from random import Random
 from types import TracebackType
@@ -46,12 +47,13 @@ from kvstore.client.history import HistoryReader, read_at
 from kvstore.client.keys import Key, Pairs, Value, checked_key, keys_of, pairs_of, range_of, range_to_delete, to_bytes
 from kvstore.client.lease import Lease
 from kvstore.client.lease_calls import LeaseInfo
+from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
 from kvstore.client.pending import MUTATION, KeySet
 from kvstore.client.quantities import LeaseRef, int64, lease_id, ttl_ms
 from kvstore.client.ranges import PageOptions
 from kvstore.client.renewer import Renewer
 from kvstore.client.runtime import NOT_OPEN, Runtime
-from kvstore.client.snapshot import Snapshot
+from kvstore.client.snapshot import ScanOptions, Snapshot
 from kvstore.client.submitter import Submitter, staleness_ms
 from kvstore.client.transact import Call
 from kvstore.client.transaction import Transaction, run
@@ -81,6 +83,7 @@ from kvstore.operations import (
     check_key,
 )
 from kvstore.operations.leases import KeyLease
+from kvstore.operations.past import TimedChange
 from kvstore.wire import stream
 from kvstore.wire.stream import LINEARIZABLE
 
@@ -381,6 +384,26 @@ class Client:
         while reader.more:
             for change in await reader.read(self._opened()):
                 yield change
+
+    async def range_history(self, **options: Unpack[HistoryOptions]) -> AsyncIterator[TimedChange]:
+        """Iterate over a range's retained changes, newest first: those from `since` on and before `until`.
+
+        Raises Compacted if `since` is before the retained history. `timeout` applies to each request.
+        """
+        reader = RangeHistoryReader(**options)
+        while reader.more:
+            for change in await reader.read(self._opened()):
+                yield change
+
+    async def scan_at(self, time: datetime, **options: Unpack[ScanOptions]) -> AsyncIterator[PastItem]:
+        """Like `scan`, as of just before a time, which must have a zone. It is a separate moment in each shard.
+
+        Raises Compacted for a time before the retained history, and Invalid for one in the future.
+        """
+        pages = PastScan(time, **options)
+        while pages.more:
+            for item in await pages.read(self._opened()):
+                yield item
 
     # -- several keys
     @overload

@@ -24,6 +24,7 @@ from kvstore.client.lease_calls import remaining_ms
 from kvstore.client.pending import ScanSpan
 from kvstore.client.submitter import Submitter
 from kvstore.operations import Found, Item
+from kvstore.operations.past import ScanPast
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
     PageAt,
@@ -107,20 +108,20 @@ class Snapshot:
         return await read_at(self._submitter, key, self._opened().revision_of(key), None, timeout)
 
     async def scan(self, **options: Unpack[ScanOptions]) -> AsyncIterator[Item]:
-        pages = _Pages(self, **options)
+        pages = Pages(self._submitter, self._opened, **options)
         while pages.more:
             for item in (await pages.read()).items:
                 yield item
 
     async def scan_ttls(self, **options: Unpack[ScanOptions]) -> AsyncIterator[tuple[Item, float | None]]:
         """Like `scan`, with the seconds that each key's TTL or lease has left, or None."""
-        pages = _Pages(self, lifetimes=True, **options)
+        pages = Pages(self._submitter, self._opened, lifetimes=True, **options)
         while pages.more:
             for pair in await pages.read_timed():
                 yield pair
 
     async def count(self, **options: Unpack[RangeOptions]) -> int:
-        pages, total = _Pages(self, keys_only=True, **options), 0
+        pages, total = Pages(self._submitter, self._opened, keys_only=True, **options), 0
         while pages.more:
             total += len((await pages.read()).items)
         return total
@@ -166,12 +167,12 @@ class SyncSnapshot:
         return record
 
     def scan(self, **options: Unpack[ScanOptions]) -> Iterator[Item]:
-        pages = _Pages(self._snapshot, **options)
+        pages = Pages(self._snapshot._submitter, self._snapshot._opened, **options)
         while pages.more:
             yield from self._wait(pages.read()).items
 
     def scan_ttls(self, **options: Unpack[ScanOptions]) -> Iterator[tuple[Item, float | None]]:
-        pages = _Pages(self._snapshot, lifetimes=True, **options)
+        pages = Pages(self._snapshot._submitter, self._snapshot._opened, lifetimes=True, **options)
         while pages.more:
             yield from self._wait(pages.read_timed())
 
@@ -179,12 +180,13 @@ class SyncSnapshot:
         return int(self._wait(self._snapshot.count(**options)))
 
 
-class _Pages:
-    """The progress of one scan."""
+class Pages:
+    """The progress of one scan at a position. With `time_ms`, that is the position of a past time."""
 
     def __init__(
         self,
-        snapshot: Snapshot,
+        submitter: Submitter,
+        token: Callable[[], SnapshotToken],
         *,
         prefix: Key | None = None,
         start: Key | None = None,
@@ -193,22 +195,24 @@ class _Pages:
         reverse: bool = False,
         keys_only: bool = False,
         lifetimes: bool = False,
+        time_ms: int | None = None,
         page_keys: int = SCAN_KEYS_MAX,
         page_bytes: int = SCAN_BYTES_MAX,
         timeout: float | None = None,
     ) -> None:
         if not 0 < index(page_keys) <= SCAN_KEYS_MAX or not 0 < index(page_bytes) <= SCAN_BYTES_MAX:
             raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
-        self._snapshot = snapshot
-        start, end = snapshot._opened().bounds(*range_of(prefix, start, end))
-        self._rest = ScanAt(0, start, end, page_keys, page_bytes, bool(reverse), 0, bool(keys_only), lifetimes)
+        self._submitter, self._token = submitter, token
+        start, end = token().bounds(*range_of(prefix, start, end))
+        fields = 0, start, end, page_keys, page_bytes, bool(reverse), 0, bool(keys_only), lifetimes
+        self._rest = ScanAt(*fields) if time_ms is None else ScanPast(*fields, time_ms)
         self._left = 1 << 63 if limit is None else index(limit)
         self._timeout = timeout
         self.more = self._left > 0 and (not end or start < end)
 
     async def read(self) -> PageAt:
-        rest, submitter = self._rest, self._snapshot._submitter
-        start, end, revision = self._snapshot._opened().first_part(rest.start, rest.end, reverse=rest.reverse)
+        rest, submitter = self._rest, self._submitter
+        start, end, revision = self._token().first_part(rest.start, rest.end, reverse=rest.reverse)
         span = ScanSpan(start, end, reverse=rest.reverse)
         deadline = submitter.deadline(self._timeout)
         page = None
@@ -227,7 +231,7 @@ class _Pages:
 
     async def read_timed(self) -> list[tuple[Item, float | None]]:
         page = await self.read()
-        left_ms = await remaining_ms(self._snapshot._submitter, page.lifetimes, self._timeout)
+        left_ms = await remaining_ms(self._submitter, page.lifetimes, self._timeout)
         return [(item, ms / 1_000 or None) for item, ms in zip(page.items, left_ms, strict=True)]
 
 

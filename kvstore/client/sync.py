@@ -13,6 +13,7 @@ import copy
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from datetime import datetime
 from random import Random
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
@@ -34,9 +35,10 @@ from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, 
 from kvstore.client.lease import SyncLease
 from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
+from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.ranges import PageOptions
-from kvstore.client.snapshot import SyncSnapshot
+from kvstore.client.snapshot import ScanOptions, SyncSnapshot
 from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW, Submitter
 from kvstore.client.transact import Call
 from kvstore.client.transaction import SyncTransaction, run_blocking
@@ -52,6 +54,7 @@ from kvstore.operations import (
     TxnDone,
     TxnOperation,
 )
+from kvstore.operations.past import TimedChange
 
 T = TypeVar("T")
 
@@ -247,6 +250,16 @@ class SyncClient:
         reader = HistoryReader(key, limit, timeout)
         while reader.more:
             yield from self._wait(reader.read(self._client._opened()))
+
+    def range_history(self, **options: Unpack[HistoryOptions]) -> Iterator[TimedChange]:
+        reader = RangeHistoryReader(**options)
+        while reader.more:
+            yield from self._wait(reader.read(self._client._opened()))
+
+    def scan_at(self, time: datetime, **options: Unpack[ScanOptions]) -> Iterator[PastItem]:
+        pages = PastScan(time, **options)
+        while pages.more:
+            yield from self._wait(pages.read(self._client._opened()))
 
     # -- several keys
     @overload

@@ -188,10 +188,10 @@ def test_a_backup_that_loses_its_snapshot_finishes_per_shard(bank, after_first_p
 def test_an_export_without_its_snapshot_warns_and_keeps_every_key_and_lifetime(bank, monkeypatch, fault):
     bank.kv.put("h", "1", ttl=600)
     bank.kv.put("i", "1", lease=bank.kv.grant_lease(600))
-    read = client_snapshot._Pages.read
+    read = client_snapshot.Pages.read
 
     async def losing(pages):
-        page, view = await read(pages), pages._snapshot
+        page, view = await read(pages), pages._token.__self__
         await client_snapshot._send(view._submitter, view._renewal(0), 30)
         bank.kv.put("e", "new")
         return page
@@ -200,7 +200,7 @@ def test_an_export_without_its_snapshot_warns_and_keeps_every_key_and_lifetime(b
         raise DiskFull
 
     if fault == "lost":
-        monkeypatch.setattr(client_snapshot._Pages, "read", losing)
+        monkeypatch.setattr(client_snapshot.Pages, "read", losing)
     else:
         monkeypatch.setattr(client_snapshot, "_send", refusing)
     result = bank.ctl("export", "-", "--keyspace", bank.name)

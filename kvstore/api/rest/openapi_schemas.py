@@ -28,6 +28,7 @@ BACKUP = "application/vnd.kvstore.backup"
 TTL: Json = {"type": "number", "exclusiveMinimum": 0, "maximum": TTL_MS_MAX // 1_000}
 _COUNT: Json = {"type": "integer", "minimum": 0}
 _TEXT: Json = {"type": "string"}
+TIME: Json = {"type": "string", "format": "date-time"}
 _NOT_REPORTING: Json = {
     "type": "array",
     "items": _TEXT,
@@ -118,6 +119,16 @@ def _credential_schemas() -> Json:
     }
 
 
+def _range_history_schema(revisions: Json, key: Json, value: Json, cursor: Json) -> Json:
+    time = {**TIME, "type": ["string", "null"], "description": "Null if it was made before cluster version 0.4.0."}
+    both = {"time": time, "previous": {"oneOf": [reference("Found"), {"type": "null"}]}}
+    put = _object({"type": {"const": "put"}, **both, **revisions}, {**key, **value})
+    delete = _object({"type": {"const": "delete"}, **both, "mod_revision": _COUNT}, key)
+    change = {"oneOf": [{**put, "allOf": [_one_of(*key), _one_of(*value)]}, {**delete, **_one_of(*key)}]}
+    oldest = {**TIME, "description": "The oldest readable time. No change from then on is missing."}
+    return _object({"changes": {"type": "array", "items": change}, "cursor": cursor, "oldest": oldest})
+
+
 def _data_schemas() -> Json:
     revisions = {"mod_revision": _COUNT, "create_revision": _COUNT, "version": _COUNT}
     value = {"value": _TEXT, "value_base64": _BASE64}
@@ -152,6 +163,7 @@ def _data_schemas() -> Json:
                 "compacted": {**_COUNT, "description": "Changes up to this revision are no longer retained."},
             }
         ),
+        "RangeHistoryPage": _range_history_schema(revisions, key, value, cursor),
         "Snapshot": _object({"snapshot": _TEXT}),
         "CutChanged": _object({"changed": {"type": "boolean"}}),
         "WatchBody": _object({}, {"resume": {"type": ["string", "null"]}}),

@@ -1,4 +1,4 @@
-"""GET and DELETE of /v1/kv/{keyspace}: pages of a range or prefix.
+"""GET and DELETE of /v1/kv/{keyspace}, and GET of /v1/history/{keyspace}: pages of a range or prefix.
 
 Invariant: deleting takes an explicit range, prefix or all=true: a forgotten key must not empty a keyspace.
 """
@@ -10,8 +10,10 @@ import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from kvstore.api.http.encoding import Format, document, format_of, item_json, item_msgpack
 from kvstore.api.http.identity import caller_of
@@ -29,18 +31,24 @@ from kvstore.api.rest.arguments import (
 from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, rest_of, span_of
+from kvstore.api.rest.past import change_document, encode_mark, marks_in, time_in
 from kvstore.api.rest.snapshots import snapshot_in
 from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
+from kvstore.base.times import format_ms
 from kvstore.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
+from kvstore.operations.past import RangeHistory, ResolveTime, ScanPast
+from kvstore.operations.past_reads import list_changes, resolve
 from kvstore.operations.snapshots import ScanAt, SnapshotToken
 from kvstore.service.protocol import DataService
 from kvstore.wire.stream import LINEARIZABLE
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
-SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "keys_only", "count", "snapshot", "consistency", "max_staleness_ms"}
+SCAN_PARAMETERS = RANGE_PARAMETERS | {
+    "reverse", "keys_only", "count", "snapshot", "at", "consistency", "max_staleness_ms"
+}  # fmt: skip
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
 FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
@@ -75,6 +83,14 @@ class RangeEndpoint:
             span = Span(start=start, end=end)
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, "read", span.start, span.end)
+        deadline, time_ms = _deadline(timeout_ms), time_in(query, "at")
+        if time_ms is not None and (snapshot or staleness != LINEARIZABLE):
+            raise Invalid("at cannot be combined with snapshot or consistency=stale")
+        if time_ms is not None and not span.empty:
+            whole = count or "cursor" not in query  # the first page has checked the time in every shard
+            part = span if whole else piece_of(span, self._routes(keyspace), reverse=reverse).span
+            position = await resolve(partial(self._step, service, keyspace, deadline), part.start, part.end, time_ms)
+            snapshot = SnapshotToken(b"", b"", position)
         read = partial(
             self._page,
             service,
@@ -84,7 +100,8 @@ class RangeEndpoint:
             reverse=reverse,
             staleness=staleness,
             snapshot=snapshot,
-            deadline=_deadline(timeout_ms),
+            deadline=deadline,
+            time_ms=time_ms,
         )
         result: _Read = (Counted(0, None, 0) if count else Page([], None, 0), None, 0, 0)
         if not span.empty and count:
@@ -106,6 +123,34 @@ class RangeEndpoint:
             response.headers["Kv-Applied-Index"] = str(applied)
             response.headers["Kv-Age-Ms"] = str(age_ms)
         return response
+
+    async def history(self, request: web.Request) -> web.Response:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        query = query_of(request, RANGE_PARAMETERS | {"since", "until"})
+        limit = integer_in(query, "limit", self._limits.scan_keys_max, low=1, high=self._limits.scan_keys_max)
+        deadline = _deadline(timeout_of(request, query, self._limits))
+        span = span_of({name: value for name, value in query.items() if name != "cursor"}, reverse=False)
+        if span.empty:
+            raise Invalid("the range is empty")
+        first, stop = marks_in(query)
+        service = self._service.acting_for(caller_of(request))
+        service.check_range(keyspace, "read", span.start, span.end)
+        step = partial(self._step, service, keyspace, deadline)
+        found = await list_changes(step, span.start, span.end, first, stop, limit)
+        convert = partial(change_document, format_=format_of(request))
+        changes = await service.slices(keyspace).map(convert, found.changes)
+        return document(
+            request, {"changes": changes, "cursor": encode_mark(found.rest), "oldest": format_ms(found.oldest_ms)}
+        )
+
+    async def _step(
+        self, service: DataService, keyspace: str, deadline: float, read: ResolveTime | RangeHistory
+    ) -> Any:
+        """A `past_reads.Step`."""
+        span = Span(start=read.start, end=read.end)
+        await service.slices(keyspace).next()  # a local read may finish without yielding
+        found, rest, _, _ = await self._in_shard(service, keyspace, span, span, read, LINEARIZABLE, deadline)
+        return replace(found, cursor=None if rest is None else rest.start)
 
     async def delete(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
@@ -160,26 +205,38 @@ class RangeEndpoint:
         staleness: int,
         snapshot: SnapshotToken | None,
         deadline: float,
+        time_ms: int | None = None,
     ) -> _Read:
         part, revision = span, 0
         if snapshot:
             start, end, revision = snapshot.first_part(span.start, span.end, reverse=reverse)
             part = Span(start=start, end=end)
+        fields = (0, b"", b"", limit, self._limits.scan_bytes_max, reverse)
+        scan = ScanAt(*fields, revision, kind is not Scan) if snapshot else kind(*fields)
+        if time_ms is not None:
+            scan = ScanPast(*fields, revision, kind is not Scan, time_ms=time_ms)
+        page, rest, applied, age_ms = await self._in_shard(service, keyspace, span, part, scan, staleness, deadline)
+        if kind is Count and isinstance(page, Page):
+            page = Counted(len(page.items), page.cursor, page.revision)
+        assert isinstance(page, Page | Counted), f"a scan was answered by {type(page).__name__}"
+        return page, rest, applied, age_ms
+
+    async def _in_shard(
+        self, service: DataService, keyspace: str, span: Span, part: Span, scan: Scan, staleness: int, deadline: float
+    ) -> tuple[Any, Span | None, int, int]:
+        """Run the scan on the first shard of `part`, with which `span` begins. The result is like a `_Read`."""
         for attempt in itertools.count():
-            piece = piece_of(part, self._routes(keyspace), reverse=reverse)
-            fields = (0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
-            scan = ScanAt(*fields, revision, kind is not Scan) if snapshot else kind(*fields)
+            piece = piece_of(part, self._routes(keyspace), reverse=scan.reverse)
+            scan = replace(scan, start=piece.span.start, end=piece.span.end)
             try:
                 page, applied, age_ms = await _scan(service, keyspace, scan, staleness, deadline)
             except StaleRoute as error:
                 await _replan(attempt, deadline, error)
                 continue
-            if kind is Count and isinstance(page, Page):
-                page = Counted(len(page.items), page.cursor, page.revision)
-            if not piece.exact(piece_of(part, self._routes(keyspace), reverse=reverse)):
+            if not piece.exact(piece_of(part, self._routes(keyspace), reverse=scan.reverse)):
                 await _replan(attempt, deadline, StaleRoute())
                 continue
-            return page, rest_of(span, piece, page.cursor, reverse=reverse), applied, age_ms
+            return page, rest_of(span, piece, page.cursor, reverse=scan.reverse), applied, age_ms
         raise AssertionError("unreachable")
 
     async def _delete_page(
@@ -222,12 +279,11 @@ class RangeEndpoint:
 
 async def _scan(
     service: DataService, keyspace: str, scan: Scan, staleness: int, deadline: float
-) -> tuple[Page | Counted, int, int]:
+) -> tuple[Any, int, int]:
     while True:
         left_ms = _left_ms(deadline)
         results, applied, age_ms = await service.query(keyspace, [scan], timeout_ms=left_ms, max_staleness_ms=staleness)
-        if (page := single(results)) is not None:  # None: a ScanAt has more history to search
-            assert isinstance(page, Page | Counted), f"a scan was answered by {type(page).__name__}"
+        if (page := single(results)) is not None:  # None: the shard has more history to search
             return page, applied, age_ms
         if left_ms == 1:
             raise Timeout("the read did not finish in time; raise timeout_ms", definite=True)

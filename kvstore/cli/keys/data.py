@@ -9,6 +9,8 @@ import base64
 import os
 import sys
 from collections.abc import Callable
+from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
@@ -17,7 +19,7 @@ import click
 from kvstore.base.errors import Conflict, FenceLost, KVError
 from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.cli import failure
-from kvstore.cli.durations import parse_ttl
+from kvstore.cli.durations import parse_time, parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
@@ -56,6 +58,13 @@ class Bytes(click.ParamType[bytes]):
 KEY = Bytes()
 VALUE = Bytes(stdin=True)
 BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
+TIME_HELP = 'TIME is RFC 3339 with a zone, such as 2026-03-01T14:05:00Z, or a duration such as "20m ago".'
+at_option = click.option(
+    "--at",
+    type=parse_time,
+    metavar="TIME",
+    help="Read from history, as of just before TIME. That is a separate moment in each shard.",
+)
 ttl_option = click.option(
     "--ttl", type=parse_ttl, metavar="TIME", help="Delete the key after TIME, such as 30, 30s or 5m. [never]"
 )
@@ -271,8 +280,8 @@ async def incr(target: Target, key: bytes, delta: int, ttl: float | None) -> Non
 
 
 @click.command(
-    epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl scan\n  kvctl scan --prefix user/ --limit 10\n"
-    "  kvctl scan --start a --end b --reverse -o json"
+    epilog=f"{BYTES_HELP} {TIME_HELP}\n\n\b\nExamples:\n  kvctl scan\n  kvctl scan --prefix user/ --limit 10\n"
+    '  kvctl scan --start a --end b --reverse -o json\n  kvctl scan --prefix user/ --at "20m ago"'
 )
 @range_options
 @click.option(
@@ -280,6 +289,7 @@ async def incr(target: Target, key: bytes, delta: int, ttl: float | None) -> Non
 )
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option("--keys-only", is_flag=True, help="Print one key per line, without fetching values.")
+@at_option
 @kvctl_command
 async def scan(
     target: Target,
@@ -289,6 +299,7 @@ async def scan(
     limit: int,
     reverse: bool,
     keys_only: bool,
+    at: datetime | None,
 ) -> None:
     """List keys with their values.
 
@@ -297,10 +308,9 @@ async def scan(
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
         try:
-            found = client.scan(
-                prefix=prefix, start=start, end=end, limit=limit + 1, reverse=reverse, keys_only=keys_only
-            )
-            items = [item async for item in found]
+            read = client.scan if at is None else partial(client.scan_at, at)
+            found = read(prefix=prefix, start=start, end=end, limit=limit + 1, reverse=reverse, keys_only=keys_only)
+            items: list[Item] = [item async for item in found]
         except KVError as error:
             raise failure.from_error(error, reading=True) from None
     more = len(items) > limit

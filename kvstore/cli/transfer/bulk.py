@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
@@ -27,7 +28,7 @@ from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_snapshots import needs_upgrade
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.keys.data import check_range, range_options
+from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import Progress
 from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
 from kvstore.cli.render import counted, note, print_json
@@ -350,15 +351,16 @@ async def import_command(target: Target, file: str | None, from_line: int, skip_
 @click.command(
     "export",
     epilog="Records are written in key order, in the format that kvctl import reads. "
-    "The export is one consistent moment, unless it warns otherwise. "
-    "A leased key gets the time that its lease has left as a TTL.\n\n"
+    "Without --at, the export is one consistent moment, unless it warns otherwise. "
+    f"A leased key gets the time that its lease has left as a TTL. {TIME_HELP}\n\n"
     "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
 @range_options
+@at_option
 @kvctl_command
 async def export_command(
-    target: Target, file: str, prefix: bytes | None, start: bytes | None, end: bytes | None
+    target: Target, file: str, prefix: bytes | None, start: bytes | None, end: bytes | None, at: datetime | None
 ) -> None:
     """Export a keyspace or a range to a file.
 
@@ -373,7 +375,7 @@ async def export_command(
             with _marking_failure(file, write):
                 async with (
                     target.client() as client,
-                    contextlib.aclosing(_timed_items(client, prefix, start, end)) as items,
+                    contextlib.aclosing(_timed_items(client, prefix, start, end, at)) as items,
                 ):
                     keys = await _export(items, write)
     except OSError as error:
@@ -400,7 +402,7 @@ def _marking_failure(file: str, write: Callable[[bytes], object]) -> Iterator[No
 
 
 async def _timed_items(
-    client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None
+    client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None, at: datetime | None
 ) -> AsyncGenerator[tuple[Item, int], None]:
     """Each key of the range with its remaining milliseconds, or 0. Plain scans take over if the snapshot fails."""
     from kvstore.client import NodeTooOld
@@ -408,6 +410,10 @@ async def _timed_items(
 
     start, end = range_of(prefix, start, end)
     if end and start == end:
+        return
+    if at is not None:
+        async for past in client.scan_at(at, start=start, end=end):
+            yield past, round(1_000 * (past.ttl or 0))
         return
     last = None
     try:
@@ -443,7 +449,7 @@ async def _export(items: AsyncIterator[tuple[Item, int]], write: Callable[[bytes
                     progress.advance(keys=CHUNK_LINES, position=0)
         except KVError as error:
             failed = failure.from_error(error, reading=True)
-            failed.message += f" (after {keys:,} keys, the last is {readable(last)})"
+            failed.message += f" (after {keys:,} keys, the last is {readable(last)})" if keys else ""
             raise failed from None
         progress.advance(keys=keys % CHUNK_LINES, position=0)
     return keys
