@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
+from operator import itemgetter
 from typing import NamedTuple, Self
 
 from msgspec.structs import replace
@@ -104,7 +105,7 @@ class Merge:
         memory_bytes: int = MEMORY_BYTES,
     ) -> None:
         self._store = store
-        self._chain = chain
+        self._aged = list(zip(chain, ages_ms(chain), strict=True))
         self._parallel = parallel
         self._memory_bytes = memory_bytes
         self.parts = _newest_parts(chain)
@@ -127,19 +128,23 @@ class Merge:
             self._changes.close()
             self._changes = None
 
-    def rows(self, advance: Advance = no_progress) -> Iterator[Row]:
-        """The cut's keys in order, without tombstones."""
-        base, *increments = zip(self._chain, ages_ms(self._chain), strict=True)
+    def load(self, advance: Advance = no_progress) -> Changes:
+        """Read the increments, unless that is done."""
         if self._changes is None:
             changes = Changes(self._memory_bytes)
             try:
-                changes.add(self._read(increments, advance))
+                changes.add(self._read(self._aged[1:], advance))
             except BaseException:
                 changes.close()
                 raise
             self._changes = changes
-        with closing(self._read([base], advance)) as oldest:
-            yield from (row for row in newest([*self._changes.sources(), oldest]) if row[1])
+        return self._changes
+
+    def rows(self, advance: Advance = no_progress) -> Iterator[Row]:
+        """The cut's keys in order, without tombstones."""
+        changes = self.load(advance)
+        with closing(self._read(self._aged[:1], advance)) as base:
+            yield from filter(itemgetter(1), newest([*changes.sources(), base]))
 
     def _read(self, cuts: Sequence[tuple[Cut, int]], advance: Advance) -> Generator[Row, None, None]:
         """The rows in the range, cut by cut."""

@@ -1,4 +1,4 @@
-"""`kvctl restore`: writes a backup's keys, with their revisions, into empty keyspaces.
+"""`kvctl restore`: writes the keys of a backup or an archive's cut, with their revisions, into empty keyspaces.
 
 Every shard's revision ends at a floor at least REVISION_GAP above the backup's highest, so revisions that were issued
 after the backup are never reused. The floor's low bits come from the manifest checksum, which identifies a finished
@@ -15,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, contextmanager
+from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -26,10 +28,11 @@ import click
 import msgspec
 import orjson
 
+from kvstore.archive.changes import Row
+from kvstore.archive.storage import StoreError
 from kvstore.backup.files import BackupFiles
-from kvstore.backup.frames import BackupDamaged, LeaseGrant
+from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import PER_SHARD, Keyspace, Manifest
-from kvstore.backup.piece import PieceReader
 from kvstore.base.limits import (
     KEYSPACE_PREFIX_BYTES,
     KIB,
@@ -38,11 +41,17 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
     TTL_MS_MAX,
 )
+from kvstore.base.times import to_ms
 from kvstore.cli import failure
-from kvstore.cli.backups.backup import checked, note_per_shard, note_policy, policy_counts
+from kvstore.cli.backups.backup import note_policy, policy_counts
 from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
+from kvstore.cli.backups.restore_archive import archive_source, is_archive
 from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
-from kvstore.cli.backups.restore_scope import check_policy, restore_policy, select
+from kvstore.cli.backups.restore_scope import Selection, check_policy, restore_policy
+from kvstore.cli.backups.restore_source import Contents, Source, backup_source
+from kvstore.cli.backups.restore_ttls import reset_ttls
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.durations import parse_time
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import counted, note, print_json
@@ -67,6 +76,7 @@ ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
 ROUTES_SECONDS = 1.0
 UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
 FINAL = ("INVALID", "TOO_LARGE", "NOT_FOUND", "FORBIDDEN", "UNAUTHENTICATED")
+RESUME_HINT = "run the same command again to resume"
 
 
 def floor_of(keyspace: Keyspace, manifest: Manifest, now_ms: int = 0) -> int:
@@ -87,15 +97,15 @@ class KeyspaceRestore:
     """Writes to one keyspace."""
 
     def __init__(
-        self, rest: Rest, session: aiohttp.ClientSession, keyspace: Keyspace, files: BackupFiles, manifest: Manifest
+        self, rest: Rest, session: aiohttp.ClientSession, keyspace: Keyspace, contents: Contents, origin: Manifest
     ) -> None:
         self._rest = rest
         self._session = session
-        self._files = files
-        self._pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
+        self._contents = contents
         self._keyspace = keyspace.name
-        self._lowest_floor = floor_of(keyspace, manifest)
-        self.floor = floor_of(keyspace, manifest, time.time_ns() // 1_000_000)
+        self._lowest_floor = floor_of(keyspace, origin)
+        self.floor = floor_of(keyspace, origin, time.time_ns() // 1_000_000)
+        self.unidentified = False  # it holds records of this source, but they may have come from another
         self._index = RouteIndex([], keyspace.name)
         self._routes_until = 0.0
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
@@ -130,9 +140,7 @@ class KeyspaceRestore:
                 return await self.send(records[middle].key, revision, records[middle:], lifetimes[middle:])
             message = str(answer.get("detail", ""))
             if code in FINAL or time.monotonic() > deadline:
-                raise CommandFailed(
-                    code, message, hint="run the same command again to resume", exit_code=failure.FAILED
-                )
+                raise CommandFailed(code, message, hint=RESUME_HINT, exit_code=failure.FAILED)
             self._routes_until = 0.0
             await asyncio.sleep(pause)
             pause = min(2 * pause, 1.0)
@@ -188,6 +196,7 @@ class KeyspaceRestore:
             self.floor = lowest
             return True
         if excess >= -HEADROOM and await self._holds_only_backup():
+            self.unidentified = True
             return True
         raise CommandFailed(
             "REFUSED",
@@ -207,7 +216,7 @@ class KeyspaceRestore:
 
     async def _holds_only_backup(self) -> bool:
         """Both sides are in key order, so one pass over each is enough."""
-        backup = (pair for batch, lifetimes, _ in self._batches() for pair in zip(batch, lifetimes, strict=True))
+        backup = self.records()
         async with aclosing(self._stored(SCAN_KEYS_MAX)) as stored:
             async for row in stored:
                 key = field_bytes(row, "key")
@@ -233,30 +242,22 @@ class KeyspaceRestore:
 
     # -- the records
 
-    def _batches(self) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
-        """Raises CommandFailed."""
-        try:
-            for piece in self._pieces:
-                yield from _batches(PieceReader(self._files, piece.file))
-        except BackupDamaged as error:
-            raise CommandFailed("DAMAGED", str(error)) from None
+    def records(self) -> Iterator[tuple[Item, Lifetime]]:
+        for batch, lifetimes, _ in _batches(self._contents.rows()):
+            yield from zip(batch, lifetimes, strict=True)
 
     async def grant_leases(self) -> None:
         """Each lease starts again with its full TTL. Raises CommandFailed."""
-        for piece in self._pieces:
-            try:
-                grants = PieceReader(self._files, piece.file).grants() if piece.leases else []
-            except BackupDamaged as error:
-                raise CommandFailed("DAMAGED", str(error)) from None
-            self._lease_ttls_ms |= {one.id: min(one.ttl_ms, TTL_MS_MAX) for one in grants}
-            for first in range(0, len(grants), RESTORE_RECORDS_MAX):
-                await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
+        grants = self._contents.leases()
+        self._lease_ttls_ms = {one.id: min(one.ttl_ms, TTL_MS_MAX) for one in grants}
+        for first in range(0, len(grants), RESTORE_RECORDS_MAX):
+            await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
 
     async def write(self, progress: Progress, position: int) -> int:
         """Restore the keyspace's pieces and return the new progress position. Raises CommandFailed."""
         in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
-            for batch, lifetimes, size in self._batches():
+            for batch, lifetimes, size in _batches(self._contents.rows()):
                 in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, lifetimes)))
                 position += size
                 progress.advance(keys=len(batch), position=position)
@@ -284,12 +285,12 @@ async def _first_done(tasks: set[asyncio.Task[dict[str, Any]]]) -> set[asyncio.T
     return left
 
 
-def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
+def _batches(rows: Iterable[Row]) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
     """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
     batch: list[Item] = []
     lifetimes: list[Lifetime] = []
     size = 0
-    for stored, raw, ttl_ms, lease in reader.records():
+    for stored, raw, ttl_ms, lease in rows:
         record = decode_data(stored, raw)
         key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
         batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
@@ -304,79 +305,146 @@ def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], list[Lifetime], 
 
 @click.command(
     epilog="Each key keeps its value, create_revision, mod_revision and version. New writes get higher revisions. "
-    "A key with a TTL gets the time that it had left at the backup. "
+    "A key with a TTL gets the time that it had left at the backup or cut. "
     "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
     "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings\n"
-    "  kvctl restore /backups/monday --only shop --as shop-monday",
+    "  kvctl restore /backups/monday --only shop --as shop-monday\n"
+    "  kvctl restore s3://bucket/kv --at '20m ago' --only shop --as shop-before",
+    short_help="Restore a backup or an archive into empty or new keyspaces.",
 )
-@click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
+@click.argument("path", metavar="PATH")
+@click.option(
+    "--at",
+    type=parse_time,
+    metavar="TIME",
+    help='Restore an archive\'s last cut at or before TIME: RFC 3339, or "20m ago". [default: the newest cut]',
+)
 @click.option("--settings", "with_settings", is_flag=True, help="Also restore non-default placement settings.")
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace's data. Repeatable.")
 @click.option("--as", "new_name", metavar="KEYSPACE", help="Restore a single keyspace's data under this name.")
 @click.option("--no-credentials", is_flag=True, help="Do not restore credentials.")
 @click.option("--no-limits", is_flag=True, help="Do not restore quotas, rate limits and suspensions.")
+@storage_options
 @kvctl_command
 async def restore(
     target: Target,
-    path: Path,
+    path: str,
+    at: datetime | None,
     with_settings: bool,
     only: tuple[str, ...],
     new_name: str | None,
     no_credentials: bool,
     no_limits: bool,
+    storage: Storage,
 ) -> None:
-    """Restore a backup into empty or new keyspaces.
+    """Restore a backup or an archive into empty or new keyspaces.
 
-    PATH is a backup directory or .tar file, and is verified first. The cluster can have any number of nodes. Rerun the
-    command to resume an interrupted restore. Do not write to these keyspaces until it finishes; others are unaffected.
+    PATH is a backup directory, a .tar file or an archive's URL, and is verified first. The cluster can have any number
+    of nodes. Rerun the command to resume an interrupted restore; for an archive, with the --at that it printed. Do not
+    write to these keyspaces until it finishes; others are unaffected.
     """
     if with_settings and (only or new_name):
         raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
-    files = BackupFiles(path)
-    manifest, problems = checked(files, "verifying")
-    if problems or manifest is None:
-        raise CommandFailed("DAMAGED", f"{path} is not a valid backup: {problems[0]}", fields={"problems": problems})
-    if not target.json:
-        note_per_shard(manifest)
-    manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
-    async with target.rest(seconds=30.0) as rest, rest.session() as session:
-        known = {row["name"]: row for row in await rest.get("/v1/keyspaces")}
-        check_keyspaces(manifest, known)
-        await check_policy(rest, manifest.policy)
-        parts = [KeyspaceRestore(rest, session, one, files, manifest) for one in manifest.keyspaces]
-        if any([await part.survey() for part in parts if part.name in known]):
-            note("resuming an earlier restore of this backup")
-        await prepare_keyspaces(rest, manifest, known)
-        for part in parts:
-            await part.raise_revisions(part.floor - HEADROOM)
-        position = 0
-        with Progress("restoring", total_bytes=manifest.size) as progress:
-            for part in parts:
-                await part.grant_leases()
-                position = await part.write(progress, position)
-                await part.raise_revisions(part.floor)
-        skipped = await _restore_settings(rest, manifest) if with_settings else []
-        credentials_skipped = await restore_policy(rest, manifest.policy)
+    selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits)
+    with ExitStack() as stack:
+        if is_archive(path):
+            time_ms = None if at is None else to_ms(at)
+            source = stack.enter_context(archive_source(path, storage.open(path), time_ms, selection))
+        elif at is not None:
+            raise click.UsageError(f"--at needs an archive from kvctl archive follow, and there is none at {path}")
+        else:
+            path = str(Path(path))
+            source = backup_source(BackupFiles(Path(path), storage.keys), selection, quiet=target.json)
+        async with target.rest(seconds=30.0) as rest, rest.session() as session:
+            parts = [KeyspaceRestore(rest, session, one.keyspace, one.contents, one.origin) for one in source.keyspaces]
+            known = await _check_destination(rest, source, parts)
+            with _resumable(source.at, quiet=target.json):
+                await prepare_keyspaces(rest, source.manifest, known)
+                await _write(target, source, parts)
+                skipped = {
+                    "settings_skipped": await _restore_settings(rest, source.manifest) if with_settings else [],
+                    "credentials_skipped": await restore_policy(rest, source.manifest.policy),
+                }
     floors = {part.name: part.floor for part in parts}
-    seconds = time.monotonic() - begun
+    _print_summary(target, path, source, floors, skipped, time.monotonic() - begun)
+
+
+async def _check_destination(rest: Rest, source: Source, parts: Sequence[KeyspaceRestore]) -> dict[str, Any]:
+    """Return the existing keyspaces by name. Changes nothing. Raises CommandFailed."""
+    known = {row["name"]: row for row in await rest.get("/v1/keyspaces")}
+    check_keyspaces(source.manifest, known)
+    await check_policy(rest, source.manifest.policy)
+    try:
+        if any([await part.survey() for part in parts if part.name in known]):
+            note(f"resuming an earlier restore of this {'archive' if source.at else 'backup'}")
+    except CommandFailed as failed:
+        if source.at and failed.code == "REFUSED":
+            failed.hint = f"to resume an interrupted restore, pass the --at that it printed; otherwise {failed.hint}"
+        raise
+    return known
+
+
+@contextmanager
+def _resumable(at: str, *, quiet: bool) -> Iterator[None]:
+    """Say how to resume a restore from an archive, because the same command may select another cut."""
+    if not at:
+        yield
+        return
+    hint, fields = f"to resume, run the command again with --at {at}", {"at": at}
+    if not quiet:
+        note(f"restoring as of {at}; if interrupted, resume with --at {at}")
+    try:
+        yield
+    except CommandFailed as failed:
+        failed.hint = hint if failed.hint in ("", RESUME_HINT) else failed.hint
+        failed.fields |= fields
+        raise
+    except StoreError as error:
+        raise CommandFailed("STORAGE", str(error), hint=hint, fields=fields) from None
+    except asyncio.CancelledError:
+        raise CommandFailed(
+            "INTERRUPTED", "stopped by Ctrl-C", hint=hint, exit_code=failure.INTERRUPTED, fields=fields
+        ) from None
+
+
+async def _write(target: Target, source: Source, parts: Sequence[KeyspaceRestore]) -> None:
+    for part in parts:
+        await part.raise_revisions(part.floor - HEADROOM)
+    position = 0
+    with Progress("restoring", total_bytes=source.manifest.size) as progress:
+        for part in parts:
+            if source.at and part.unidentified:
+                async with replace(target, keyspace=part.name).client() as client:
+                    await reset_ttls(client, part.records())
+            await part.grant_leases()
+            position = await part.write(progress, position)
+            await part.raise_revisions(part.floor)
+
+
+def _print_summary(
+    target: Target, path: str, source: Source, floors: dict[str, int], skipped: dict[str, list[str]], seconds: float
+) -> None:
+    manifest = source.manifest
     if target.json:
         print_json(
             {
-                "path": str(path),
+                "path": path,
+                **({"at": source.at, "cuts": source.cuts} if source.at else {}),
                 "records": manifest.records,
                 "expiring": manifest.expiring,
                 "bytes": manifest.size,
                 "revisions": floors,
-                "settings_skipped": skipped,
-                "credentials_skipped": credentials_skipped,
+                **skipped,
                 **policy_counts(manifest),
                 "seconds": round(seconds, 3),
             }
         )
         return
     click.echo(f"restored {counted(manifest.records, 'key')} in {seconds:.1f} s")
+    for name, cut in source.cuts.items():
+        click.echo(f"keyspace {name}: the cut of {cut['time']}")
     note_policy(manifest)
     for name, floor in floors.items():
         note(f"keyspace {name}: the revisions of new writes begin above {floor:,}")

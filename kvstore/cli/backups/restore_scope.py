@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import click
 import msgspec
 from msgspec.structs import replace
@@ -14,33 +16,40 @@ from kvstore.cli.render import note
 from kvstore.cli.rest import Rest
 
 
-def select(
-    manifest: Manifest, only: tuple[str, ...], new_name: str | None, *, credentials: bool, limits: bool
-) -> Manifest:
-    """The part to restore. It keeps the whole backup's checksum, which identifies an interrupted restore."""
-    for name in only:
-        if name not in (names := [one.name for one in manifest.keyspaces]):
-            hint = f"it holds {', '.join(names[:20])}"
-            raise CommandFailed(
-                "NOT_FOUND", f"the backup has no keyspace {name!r}", hint=hint, exit_code=failure.NOT_FOUND
-            )
-    keyspaces = tuple(one for one in manifest.keyspaces if not only or one.name in only)
-    if new_name is not None:
-        if len(keyspaces) != 1:
-            raise click.UsageError("--as needs exactly one keyspace; select it with --only")
-        try:
-            check_name(new_name, "keyspace")
-        except ValueError as error:
-            raise click.BadParameter(str(error), param_hint="--as") from None
-        keyspaces = (replace(keyspaces[0], name=new_name),)
-    policy = PolicyDocument() if only or new_name else manifest.policy
-    numbers = {one.number for one in keyspaces}
-    return replace(
-        manifest,
-        keyspaces=keyspaces,
-        pieces=tuple(piece for piece in manifest.pieces if piece.header.keyspace in numbers),
-        stored_policy=PolicyDocument(policy.credentials if credentials else (), policy.tenants if limits else ()),
-    )
+@dataclass(frozen=True, slots=True)
+class Selection:
+    only: tuple[str, ...]
+    new_name: str | None
+    credentials: bool
+    limits: bool
+
+    def of(self, manifest: Manifest) -> Manifest:
+        """The part to restore. It keeps the whole backup's checksum, which identifies an interrupted restore."""
+        for name in self.only:
+            if name not in (names := [one.name for one in manifest.keyspaces]):
+                hint = f"it holds {', '.join(names[:20])}"
+                raise CommandFailed(
+                    "NOT_FOUND", f"the backup has no keyspace {name!r}", hint=hint, exit_code=failure.NOT_FOUND
+                )
+        keyspaces = tuple(one for one in manifest.keyspaces if not self.only or one.name in self.only)
+        if self.new_name is not None:
+            if len(keyspaces) != 1:
+                raise click.UsageError("--as needs exactly one keyspace; select it with --only")
+            try:
+                check_name(self.new_name, "keyspace")
+            except ValueError as error:
+                raise click.BadParameter(str(error), param_hint="--as") from None
+            keyspaces = (replace(keyspaces[0], name=self.new_name),)
+        policy = PolicyDocument() if self.only or self.new_name else manifest.policy
+        numbers = {one.number for one in keyspaces}
+        return replace(
+            manifest,
+            keyspaces=keyspaces,
+            pieces=tuple(piece for piece in manifest.pieces if piece.header.keyspace in numbers),
+            stored_policy=PolicyDocument(
+                policy.credentials if self.credentials else (), policy.tenants if self.limits else ()
+            ),
+        )
 
 
 async def check_policy(rest: Rest, policy: PolicyDocument) -> None:

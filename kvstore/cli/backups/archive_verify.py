@@ -1,0 +1,72 @@
+"""`kvctl archive verify`."""
+
+from __future__ import annotations
+
+import click
+
+from kvstore.archive.catalog import Archive, NoArchive
+from kvstore.archive.verify import Verification
+from kvstore.cli import failure
+from kvstore.cli.backups.backup import SHOWN_MAX
+from kvstore.cli.backups.restore_archive import parallel_for, stop_if_interrupted
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import Progress
+from kvstore.cli.render import bytes_text, counted, note, print_json
+from kvstore.cli.target import Target, kvctl_command
+
+
+@click.command("verify", short_help="Check every manifest, link and checksum of an archive.")
+@click.argument("url", metavar="URL")
+@storage_options
+@kvctl_command
+async def verify_command(target: Target, url: str, storage: Storage) -> None:
+    """Read the whole archive, and check that every cut can be restored.
+
+    No cluster is needed, and a follower may be running. Exits with 0 if the archive is valid; otherwise prints the
+    problems and exits with 1. A gap is not a problem.
+    """
+    store = storage.open(url)
+    verification = Verification(store, parallel_for(url))
+    with Progress("verifying", total_bytes=verification.files) as progress:
+
+        def advance(records: int, _size: int) -> None:
+            stop_if_interrupted()
+            progress.advance(keys=records, position=verification.files_done)
+
+        try:
+            report = verification.run(advance)
+        except NoArchive:
+            raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
+    problems = report.problems
+    gaps = None if problems else sum(span.gap is not None for span in Archive(store).spans())
+    if target.json:
+        print_json(
+            {
+                "url": url,
+                "sound": not problems,
+                "problems": problems,
+                "keyspaces": report.series,
+                "cuts": report.cuts,
+                "gaps": gaps,
+                "pieces": report.pieces,
+                "unlisted_pieces": report.unlisted,
+                "records": report.records,
+                "file_bytes": report.file_bytes,
+            }
+        )
+    else:
+        for problem in problems[:SHOWN_MAX]:
+            click.echo(problem if problem.isprintable() else ascii(problem))
+    if problems:
+        count = counted(len(problems), "problem")
+        raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {problems[0]}")
+    if not target.json:
+        click.echo(
+            f"{url} is valid: {counted(report.cuts, 'cut')} of {counted(report.series, 'keyspace')}, "
+            f"{bytes_text(report.file_bytes)} in {counted(report.pieces, 'piece')}"
+        )
+        if gaps:
+            note(f"it has {counted(gaps, 'gap')}; see kvctl archive list")
+        if report.unlisted:
+            note(f"not checked: {counted(report.unlisted, 'piece')} that no manifest lists")

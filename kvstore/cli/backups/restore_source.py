@@ -1,0 +1,72 @@
+"""What `kvctl restore` reads from, and the source for a backup. restore_archive has the one for an archive.
+
+Invariant: a source is returned only after everything that it will supply has been verified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from kvstore.archive.changes import Row
+from kvstore.backup.files import BackupFiles
+from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.backup.piece import PieceInfo, PieceReader
+from kvstore.cli.backups.backup import checked, note_per_shard
+from kvstore.cli.backups.restore_scope import Selection
+from kvstore.cli.failure import CommandFailed
+
+
+class Contents(Protocol):
+    """One keyspace's data. Methods may be called repeatedly, and raise BackupDamaged."""
+
+    def rows(self) -> Iterator[Row]:
+        """In key order."""
+
+    def leases(self) -> list[LeaseGrant]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class KeyspaceSource:
+    keyspace: Keyspace  # under the name that it is restored as
+    contents: Contents
+    origin: Manifest  # its checksum and time identify the contents, and give the revision floor
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    manifest: Manifest  # of what was selected
+    keyspaces: list[KeyspaceSource]
+    cuts: dict[str, dict[str, object]] = field(default_factory=dict)  # by keyspace; only of an archive
+    at: str = ""  # likewise: the --at that selects the same cuts again
+
+
+@dataclass(frozen=True, slots=True)
+class _Pieces:
+    files: BackupFiles
+    pieces: list[PieceInfo]
+
+    def rows(self) -> Iterator[Row]:
+        for piece in self.pieces:
+            yield from PieceReader(self.files, piece.file).records()
+
+    def leases(self) -> list[LeaseGrant]:
+        return [one for piece in self.pieces if piece.leases for one in PieceReader(self.files, piece.file).grants()]
+
+
+def backup_source(files: BackupFiles, selection: Selection, *, quiet: bool) -> Source:
+    """Raises CommandFailed."""
+    manifest, problems = checked(files, "verifying")
+    if problems or manifest is None:
+        message = f"{files.path} is not a valid backup: {problems[0]}"
+        raise CommandFailed("DAMAGED", message, fields={"problems": problems})
+    if not quiet:
+        note_per_shard(manifest)
+    manifest = selection.of(manifest)
+    keyspaces = []
+    for keyspace in manifest.keyspaces:
+        pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
+        keyspaces.append(KeyspaceSource(keyspace, _Pieces(files, pieces), manifest))
+    return Source(manifest, keyspaces)
