@@ -224,7 +224,9 @@ class KeyspaceRestore:
                     key, field_bytes(row, "value"), row["mod_revision"], row["create_revision"], row["version"]
                 )
                 item, (_, lease) = next((pair for pair in backup if pair[0].key >= key), (None, (0, 0)))
-                if item is not None and lease and found.version == item.version + 1:  # attaching it was a write
+                # Attaching a lease was a write. A record with an older revision is from another backup.
+                attached = lease and found.mod_revision > self._lowest_floor - HEADROOM
+                if item is not None and attached and found.version == item.version + 1:
                     item = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=found.version)
                 if found != item:
                     return False
