@@ -17,8 +17,11 @@ if TYPE_CHECKING:
 class Progress:
     """`total_bytes` None = unknown: no bar, only the count and the rate. `total_keys` counts keys instead of bytes."""
 
-    def __init__(self, what: str, *, total_bytes: int | None = None, total_keys: int | None = None) -> None:
+    def __init__(
+        self, what: str, *, total_bytes: int | None = None, total_keys: int | None = None, unit: str = "keys"
+    ) -> None:
         self._what = what
+        self._unit = unit
         self._total = total_bytes if total_keys is None else total_keys
         self._by_keys = total_keys is not None
         self._keys = 0
@@ -34,7 +37,7 @@ class Progress:
                 progress.TextColumn("{task.description}"),
                 progress.BarColumn(),
                 progress.TaskProgressColumn(),
-                progress.TextColumn("{task.fields[keys]:,} keys  {task.fields[rate]:,.0f}/s"),
+                progress.TextColumn("{task.fields[keys]:,} " + self._unit + "  {task.fields[rate]:,.0f}/s"),
                 progress.TimeRemainingColumn(),
                 console=error_console(),
                 transient=True,

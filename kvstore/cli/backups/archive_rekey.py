@@ -44,7 +44,7 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
             return False
 
     changed = 0
-    with Progress("encrypting", total_bytes=None) as progress:
+    with Progress("encrypting", total_keys=len(names), unit="files") as progress:
         for name in names:
             changed += await convert(name)
             progress.advance(keys=1, position=0)
