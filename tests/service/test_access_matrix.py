@@ -50,6 +50,7 @@ ALLOWED = {  # any other route is for admins
     "DELETE /v1/leases/{keyspace}/{id}": WRITERS | {"prefix"},
     **{f"{method} /v1/snapshots/{{keyspace}}": READERS for method in ("POST", "PUT", "DELETE")},
     **{f"GET /v1/workflows/{{keyspace}}{path}": READERS for path in ("", "/{id}")},
+    "POST /v1/snapshots/{keyspace}/changed": READERS,
     "POST /v1/workflows/{keyspace}": WRITERS,
     **{f"POST /v1/workflows/{{keyspace}}/{{id}}/{action}": WRITERS for action in ("signal", "cancel", "retry")},
     "DELETE /v1/workflows/{keyspace}/{id}": WRITERS,
@@ -61,6 +62,7 @@ OPTIONS = {
     "POST /v1/txn/{keyspace}": {"json": {"then": [{"op": "delete", "key": "b"}]}},
     "POST /v1/leases/{keyspace}": {"params": {"ttl": "600"}},
     **{f"{method} /v1/snapshots/{{keyspace}}": {"json": {"snapshot": SNAPSHOT}} for method in ("PUT", "DELETE")},
+    "POST /v1/snapshots/{keyspace}/changed": {"json": {"snapshot": SNAPSHOT}},
     "PUT /v1/ttl/{keyspace}/{key}": {"params": {"ttl": "600"}},
     "POST /v1/watch/{keyspace}": {"params": {"prefix": "a/"}},
     "DELETE /v1/kv/{keyspace}": {"params": {"all": "true"}},
@@ -85,6 +87,8 @@ OPERATIONS = [
     (ops.Restore(0, b"a/", 1, []), OWNERS),
     (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
     (Import(0, b"a/", 1, [], ImportStep("begin", "")), OWNERS),
+    (snapshots.TakeCut(0, b"", b"", 1_000), READERS),
+    (snapshots.CheckCut(0, b"", b"", 0, SNAPSHOT), READERS),
     (etcd.CompactTo(0, 1), WRITERS),
     (etcd.Describe(0), READERS | {"prefix"}),
     (leases.GrantLease(0, 7, 600_000), WRITERS | {"prefix"}),
@@ -105,6 +109,8 @@ FOR_NODES = [
     leases.ForgetKeys(0, 7, 1, []),
     leases.DeleteLeased(0, b"a/1", 7, 1),
     snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), True),
+    snapshots.PinCut(0, b"a/", b"a0", 1_000, bytes(16), True),
+    snapshots.ReadPin(0, b"a/", b"a0", 0, bytes(16)),
 ]
 OPERATIONS += [(one, set()) for one in FOR_NODES]
 RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # by end; all start at a/

@@ -118,12 +118,16 @@ class Keyspace:
 
 
 def divide_revisions(space, monkeypatch, rng):
+    divide_blocks(monkeypatch, rng)
+    space.activate()
+
+
+def divide_blocks(monkeypatch, rng):
     """Store revisions in parts of one or two keys."""
     size = rng.choice([130, 240])
     monkeypatch.setattr(change_log, "BLOCK_BYTES", size)
     monkeypatch.setattr(change_log, "REVISION_BYTES_MAX", size)
     monkeypatch.setattr(change_log.ChangeLog, "blocks", change_log.ChangeLog._several_blocks)
-    space.activate()
 
 
 @pytest.mark.parametrize("divided", [False, True])

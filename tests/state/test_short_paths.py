@@ -9,6 +9,8 @@ from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Compare, Delete, Get, LeasedPut, Put, TimedPut, Txn
 from kvstore.operations.clipping import fits
+from kvstore.operations.snapshots import PinCut
+from kvstore.state import history
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.conditional import Evaluation
 from kvstore.state.history import History, Settings
@@ -35,7 +37,7 @@ def fail_entry(space, shard):
         shard.apply_entry(shard.applied_index + 1, 1, space.stamp, list(map(DecodedWrite.decode, commands)))
 
 
-def trace(seed, *, failures):
+def trace(seed, *, failures, pins):
     """The results of a random log, and shard images taken rarely enough for growth to accumulate."""
     rng, space, seen = random.Random(seed), Keyspace(Settings(1, 400, 12_000)), []
     for step in range(600):
@@ -46,6 +48,9 @@ def trace(seed, *, failures):
             space.merge(0)
         elif roll == 2:
             space.maintain(shard, Configure(Settings(step, rng.choice([0, 90, 10**6]), rng.choice([6_000, 10**6]))))
+        elif roll < 6 and pins:
+            pin = bytes([rng.randrange(2)]) * 16
+            space.do(shard, PinCut(0, *user_bounds(shard.descriptor), rng.choice([0, 40, 400, 400]), pin, True))
         elif roll < 14:
             seen.append(shard.image())
         elif roll < 20:
@@ -56,12 +61,25 @@ def trace(seed, *, failures):
     return seen, space.changes, [shard.image() for shard in space.shards]
 
 
+@pytest.mark.parametrize("pins", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_deferred_history_and_planned_puts_leave_the_same_state(seed, monkeypatch):
-    short = trace(seed, failures=True)
+def test_deferred_history_and_planned_puts_leave_the_same_state(seed, pins, monkeypatch):
+    monkeypatch.setattr(history, "PINNED_BYTES_MAX", 30_000)
+    short = trace(seed, failures=True, pins=pins)
     monkeypatch.setattr(History, "headroom", lambda *_: (0, 0, 0))
     monkeypatch.setattr(Evaluation, "plan", Evaluation._plan_steps)
-    assert short == trace(seed, failures=False)
+    assert short == trace(seed, failures=False, pins=pins)
+
+
+def test_a_pin_keeps_the_short_path_even_beyond_the_size_limit(monkeypatch):
+    space, calls, extended = Keyspace(Settings(1, 10**9, 64_000)).activate(), [], History.extended
+    monkeypatch.setattr(History, "extended", lambda *args, **named: calls.append(1) or extended(*args, **named))
+    shard = space.shards[0]
+    space.do(shard, PinCut(0, b"", b"", 60_000, bytes(16), True))
+    for _ in range(2_000):
+        space.do(shard, Put(0, b"a", b"1"))
+    assert shard.history.size > 2 * 64_000
+    assert len(calls) < 200
 
 
 @pytest.mark.parametrize("bounds", [(b"", b""), (b"a\0", b"d"), (b"b", b""), (b"", b"a\0")])
