@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.scratch import ScratchFailed
 from kvstore.base.errors import KVError, QuotaExceeded
 from kvstore.base.times import format_ms, to_ms
@@ -89,7 +88,7 @@ async def rewind(
                 if url is None:
                     past = from_history(client, start, end, to)
                 else:
-                    past = await from_archive(storage.open(url), target.keyspace, start, end, to)
+                    past = await from_archive(url, storage.open(url), target.keyspace, start, end, to)
                 await plan.compare(past.states, present_states(client, start, end), progress)
             asks = bool(plan.writes) and not (yes or dry_run)
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
@@ -138,12 +137,8 @@ def _previewing(target: Target) -> Iterator[None]:
         elif failed.code == "NOT_FOUND":
             failed.hint = f"To bring back a deleted keyspace, use kvctl restore URL --at TIME --only {target.keyspace}"
         raise failed from None
-    except NotRestorable as error:
-        raise CommandFailed(
-            "NOT_FOUND", str(error), hint="kvctl archive list shows what it holds", exit_code=failure.NOT_FOUND
-        ) from None
     except ScratchFailed as error:
-        raise CommandFailed("IO_ERROR", str(error)) from None
+        raise CommandFailed("DISK", str(error)) from None
 
 
 def _preview(target: Target, past: Past, plan: Plan, to: datetime) -> Iterator[str]:

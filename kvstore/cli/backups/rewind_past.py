@@ -12,11 +12,15 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Literal
 
 from kvstore.archive import merge
-from kvstore.archive.catalog import Archive, Chain
+from kvstore.archive.catalog import Archive, Chain, NoArchive, NotRestorable
 from kvstore.archive.storage import Store
+from kvstore.archive.view import ArchiveView
 from kvstore.base.errors import Overloaded
-from kvstore.base.times import to_ms
+from kvstore.base.times import format_ms, to_ms
+from kvstore.cli import failure
+from kvstore.cli.backups.restore_archive import parallel_for
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
+from kvstore.cli.failure import CommandFailed
 from kvstore.cli.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -56,9 +60,9 @@ def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Pa
     return Past("history", to_ms(time), states())
 
 
-async def from_archive(store: Store, keyspace: str, start: bytes, end: bytes, time: datetime) -> Past:
-    archive = Archive(store)
-    chain = await in_daemon_thread(lambda: archive.resolve(keyspace, to_ms(time)))
+async def from_archive(url: str, store: Store, keyspace: str, start: bytes, end: bytes, time: datetime) -> Past:
+    archive = ArchiveView(store, parallel_for(url))
+    chain = await in_daemon_thread(lambda: _resolve(url, archive, keyspace, to_ms(time)))
 
     async def states() -> AsyncIterator[State]:
         blocks = _blocks(archive, chain, start, end)
@@ -67,6 +71,19 @@ async def from_archive(store: Store, keyspace: str, start: bytes, end: bytes, ti
                 yield state
 
     return Past("archive", chain[-1].time_ms, states(), chain[-1].keyspace.number)
+
+
+def _resolve(url: str, archive: ArchiveView, keyspace: str, time_ms: int) -> Chain:
+    try:
+        return archive.resolve(keyspace, time_ms)
+    except NoArchive:
+        raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
+    except NotRestorable as error:
+        if archive.damage:  # the damaged keyspace may be this one
+            raise archive.damage[0] from None
+        nearest = [format_ms(one) for one in archive.nearest_ms(time_ms, keyspace)]
+        hint = f"the nearest --to is {' or '.join(nearest)}" if nearest else "kvctl archive list shows what it holds"
+        raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
 
 
 def _blocks(archive: Archive, chain: Chain, start: bytes, end: bytes) -> Iterator[list[State]]:
