@@ -23,6 +23,7 @@ from kvstore.backup.frames import BackupDamaged
 from kvstore.base.times import format_ms
 
 IDLE_READS_MAX: Final = 5  # a follower may replace the record between listing and reading
+SKIPPED_MAX: Final = 100  # consecutive damaged manifests
 
 Chain = tuple[Cut, ...]
 """A base, then its increments in order. The last one is the cut that it restores."""
@@ -71,7 +72,7 @@ class Span:
 @dataclass(frozen=True, slots=True)
 class Gap:
     from_ms: int
-    to_ms: int
+    to_ms: int | None  # None if the newest manifest is damaged
     reason: str
 
 
@@ -87,9 +88,10 @@ class Archive:
 
     # -- files
 
-    def series_ids(self) -> list[str]:
-        """Of the keyspaces, including those that are deleted, or have only pieces so far."""
-        found = (cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name) for name in self.store.list())
+    def series_ids(self, *, unfinished: bool = False) -> list[str]:
+        """Of the keyspaces, including deleted ones. With `unfinished`, also those that have only pieces."""
+        names = self.store.list("" if unfinished else "cuts/")
+        found = (cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name) for name in names)
         return sorted({match["series"] for match in found if match} - {CLUSTER})
 
     def series(self, series: str) -> Series:
@@ -116,6 +118,20 @@ class Archive:
         if problem := cuts.problem_of(cut):
             raise BackupDamaged(f"{name}: {problem}")
         return cut
+
+    def newest(self, series: Series) -> Cut | None:
+        """The newest manifest that can be read. The caller must notice if that is not the last."""
+        return self._readable(series.id, series.numbers[::-1])[0]
+
+    def _readable(self, series: str, numbers: range) -> tuple[Cut | None, str]:
+        """The first of these manifests that is intact, and what was wrong before it."""
+        damage = ""
+        for number in numbers[:SKIPPED_MAX]:
+            try:
+                return self.cut(series, number), damage
+            except BackupDamaged as error:
+                damage = damage or str(error)
+        return None, damage
 
     def cluster_manifest(self, number: int) -> ClusterManifest:
         name = cuts.cut_name(CLUSTER, number)
@@ -158,7 +174,7 @@ class Archive:
         """The manifest in force at the time (by default the newest), or else the oldest. Raises NoArchive."""
         numbers = self.series(CLUSTER).numbers
         if not numbers:
-            if self.store.list("cuts/") or self.store.list("pruned/"):
+            if self.series_ids():
                 raise BackupDamaged(f"cuts/{CLUSTER}/ is missing")
             raise NoArchive("there is no archive at this location")
         if time_ms is None:
@@ -179,25 +195,34 @@ class Archive:
         return sorted(found, key=lambda span: (span.keyspace.name, span.from_ms))
 
     def spans_of(self, series: Series, idle: IdleRecord | None = None) -> list[Span]:
-        """Oldest first."""
+        """Oldest first. Damaged manifests at the edge of a span become a gap, so that they hide no other cut."""
         spans: list[Span] = []
         following: Cut | None = None  # the end or base after the cuts in hand
         number = series.last
         while number >= series.floor:
-            last = self.cut(series.id, number)
+            last, damage = self._readable(series.id, range(number, series.floor - 1, -1))
+            if last is None:
+                if spans:
+                    break
+                raise BackupDamaged(damage)
             if last.kind == "end":
-                following, number = last, number - 1
+                following, number = last, last.number - 1
                 continue
-            first = self.cut(series.id, max(last.base, series.floor))
+            begin = max(last.base, series.floor)
+            first = self._readable(series.id, range(begin, last.number))[0] or last
             span = Span(last.keyspace, first.number, last.number, first.time_ms, last.time_ms)
-            if following is None:
+            if damage:
+                span = _closed(span, following) if following else span
+                gap = Gap(last.time_ms, following.time_ms if following else None, damage)
+                spans.append(replace(span, to_ms=last.time_ms, gap=gap))
+            elif following is None:
                 idle_at, until_ms = idle.unchanged.get(series.id, (0, 0)) if idle else (0, 0)
                 spans.append(replace(span, to_ms=max(span.to_ms, until_ms)) if idle_at == number else span)
             elif following.kind == "base" and following.gap_from_ms is None:
                 spans[-1] = replace(spans[-1], first=span.first, from_ms=span.from_ms)
             else:
                 spans.append(_closed(span, following))
-            following, number = first, first.number - 1
+            following, number = first, begin - 1
         return spans[::-1]
 
     def keyspaces(self, time_ms: int | None = None) -> list[str]:
@@ -211,7 +236,7 @@ class Archive:
         names = {
             span.keyspace.name
             for from_ms, span in lives.values()
-            if from_ms <= time_ms and (not span.ended or time_ms <= (span.gap or span).to_ms)
+            if from_ms <= time_ms and (not span.ended or time_ms <= ((span.gap or span).to_ms or time_ms))
         }
         if not names:
             _span_at([span for _, span in lives.values()], time_ms, grace_ms, "the archive")
@@ -225,6 +250,8 @@ class Archive:
         if not spans:
             raise NotRestorable(f"the archive has no cut of keyspace {keyspace!r}")
         if time_ms is None:
+            if spans[-1].gap is not None and spans[-1].gap.to_ms is None:
+                raise BackupDamaged(spans[-1].gap.reason)
             return self.chain(self.series(spans[-1].keyspace.series), spans[-1].last)
         span = _span_at(spans, time_ms, self.cluster_at().grace_ms, f"keyspace {keyspace!r}")
         series, numbers = span.keyspace.series, range(span.first, span.last + 1)
@@ -276,6 +303,8 @@ def check_link(earlier: Cut, later: Cut) -> None:
 
 
 def _closed(span: Span, following: Cut) -> Span:
+    if following.kind == "increment":
+        return replace(span, gap=Gap(span.to_ms, following.time_ms, "the manifest of a base is damaged"))
     ended = following.reason if following.kind == "end" else ""
     if following.gap_from_ms is None:
         return replace(span, to_ms=following.time_ms - 1, ended=ended)
@@ -294,7 +323,9 @@ def _span_at(spans: list[Span], time_ms: int, grace_ms: int, subject: str) -> Sp
     span = max(begun, key=lambda one: one.from_ms)
     if time_ms <= span.to_ms + (grace_ms if span.is_open else 0):
         return span
-    if span.gap is not None and time_ms < span.gap.to_ms:
+    if span.gap is not None and span.gap.to_ms is None:
+        raise BackupDamaged(f"{span.gap.reason}; {subject} can be restored only up to {format_ms(span.to_ms)}")
+    if span.gap is not None and span.gap.to_ms is not None and time_ms < span.gap.to_ms:
         between = f"from {format_ms(span.gap.from_ms)} to {format_ms(span.gap.to_ms)}"
         raise NotRestorable(f"{subject} has a gap {between}: {span.gap.reason}")
     cause = f" ({span.ended})" if span.ended else ""

@@ -24,6 +24,7 @@ class PieceRequest:
     end: bytes  # b"" = the end of the keyspace
     revision: int
     since: int | None  # None for a base
+    pin: bytes  # of the older cut, or of a base's own
 
 
 class Cluster(Protocol):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Self
 
@@ -168,25 +168,15 @@ class PieceCheck:
         )
 
 
-class PieceWriter:
-    """A context manager that writes one piece. Leaving it without calling `finish` deletes the file."""
+class PieceEncoder:
+    """Validates a piece's frames, and passes the bytes of its file to `write`."""
 
-    def __init__(self, path: Path, *, compress: bool, keys: Keys | None = None) -> None:
-        self._path = path
-        self._part = path.with_name(path.name + PART)
-        self._file: IO[bytes] = create_private(self._part)
-        self._encryptor = Encryptor(self._file.write, path.name, keys)
+    def __init__(self, write: Callable[[bytes], object], *, compress: bool) -> None:
+        self._sink = write
         self._sha256 = hashlib.sha256()
         self._bytes = 0
         self._compressor = Compressor(enabled=compress)
         self.check = PieceCheck()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._file.close()
-        self._part.unlink(missing_ok=True)
 
     def add(self, frame: Frame) -> int:
         """Validate and write a frame, and return its record count. Raises BackupDamaged."""
@@ -204,13 +194,35 @@ class PieceWriter:
         return len(pairs)
 
     def _write(self, data: bytes) -> None:
-        self._encryptor.write(data)
+        self._sink(data)
         self._sha256.update(data)
         self._bytes += len(data)
 
+    def info(self, name: str) -> PieceInfo:
+        """Raises BackupDamaged if the piece is incomplete."""
+        return self.check.info(name, self._sha256.hexdigest(), self._bytes)
+
+
+class PieceWriter(PieceEncoder):
+    """A context manager that writes one piece. Leaving it without calling `finish` deletes the file."""
+
+    def __init__(self, path: Path, *, compress: bool, keys: Keys | None = None) -> None:
+        self._path = path
+        self._part = path.with_name(path.name + PART)
+        self._file: IO[bytes] = create_private(self._part)
+        self._encryptor = Encryptor(self._file.write, path.name, keys)
+        super().__init__(self._encryptor.write, compress=compress)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+        self._part.unlink(missing_ok=True)
+
     def finish(self) -> PieceInfo:
         """Sync and rename the file. Raises BackupDamaged if the piece is incomplete."""
-        info = self.check.info(self._path.name, self._sha256.hexdigest(), self._bytes)
+        info = self.info(self._path.name)
         self._encryptor.finish()
         self._file.flush()
         sync_file(self._file.fileno())

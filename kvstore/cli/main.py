@@ -34,6 +34,7 @@ KVCTL = {
     "import": "transfer.bulk:import_command",
     "export": "transfer.bulk:export_command",
     "backup": "backups.backup:backup",
+    "archive": "backups.archive:archive",
     "restore": "backups.restore:restore",
     "recover": "backups.recover:recover",
     "top": "diagnosis.top:top",

@@ -12,16 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any
-from urllib.parse import quote_from_bytes
-
-import aiohttp
 
 from kvstore.backup.cover import Overlap, Range, gaps, overlap
 from kvstore.backup.directory import BackupDirectory
-from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind, PieceHeader, decode_header
+from kvstore.backup.frames import BackupDamaged, Frame, Kind, PieceHeader, decode_header
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PieceInfo, PieceWriter
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
@@ -30,14 +27,14 @@ from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_scope import BackupScope
 from kvstore.cli.backups.backup_snapshots import BackupSnapshots
-from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
+from kvstore.cli.backups.shard_reader import Failed, PinLost, ShardReader
+from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import note
-from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
+from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
 
 PARALLEL = 2
-READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds
 STUCK_SECONDS = 60.0  # give up after this long without a new piece
 PAUSE_SECONDS = 0.3
 
@@ -49,10 +46,6 @@ class RangeRequest:
     keyspace: int
     route: ShardRoute
     range: Range
-
-
-class Failed(Exception):
-    """A source node failed to deliver the piece."""
 
 
 def user_range(header: PieceHeader) -> Range:
@@ -80,9 +73,8 @@ class BackupRun:
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
         self._compress = compress
         self._size = 0  # stored bytes, fetched or reused
-        self._unreached: set[str] = set()  # sources that are tried last
         self._problem = ""  # the last one
-        self._session: aiohttp.ClientSession | None = None
+        self._reader = ShardReader(rest)
         self.cluster = ""
         self.keyspaces: dict[str, int] = {}  # numbers, by name
         self.pieces: list[PieceInfo] = []
@@ -94,8 +86,7 @@ class BackupRun:
 
     async def run(self) -> Manifest:
         """Raises CommandFailed, OSError (the disk)."""
-        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
-        async with self._rest.session(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
+        async with self._reader:
             renewing = asyncio.create_task(self._snapshots.keep_renewing())
             try:
                 await self._fetch()
@@ -208,66 +199,38 @@ class BackupRun:
             await asyncio.gather(*workers, return_exceptions=True)
 
     async def _take(self, request: RangeRequest) -> None:
-        """Try each source until one delivers; otherwise the range stays missing.
-
-        The user's endpoints are the fallback, because advertised addresses may be unreachable (containers).
-        """
-        sources = dict.fromkeys((*map(self._rest.url, request.route.sources), *self._rest.endpoints))
-        for endpoint in sorted(sources, key=lambda source: source in self._unreached):
+        """Try each source until one delivers; otherwise the range stays missing."""
+        for endpoint in self._reader.sources(request.route):
             before = self._size
             try:
                 self.pieces.append(await self._take_from(endpoint, request))
-                self._unreached.discard(endpoint)
                 if not self._gaps(request.keyspace):
                     await self._snapshots.release(request.keyspace)
                 return
             except (Failed, NotReached, BackupDamaged) as error:
-                if isinstance(error, NotReached):
-                    self._unreached.add(endpoint)
+                if isinstance(error, PinLost):
+                    self._snapshots.problems[request.keyspace] = str(error)
                 self._problem = f"shard {request.route.shard} at {endpoint}: {error}"
                 self._advance(0, before - self._size)
 
     async def _take_from(self, endpoint: str, request: RangeRequest) -> PieceInfo:
-        assert self._session is not None
         low, high = request.range
-        query = f"start={quote_from_bytes(low, safe='')}"
+        arguments: dict[str, int] = {}
         name = next(name for name, number in self.keyspaces.items() if number == request.keyspace)
         has_pieces = any(piece.header.keyspace == request.keyspace for piece in self.pieces)
         position = await self._snapshots.position(request.keyspace, name, has_pieces=has_pieces)
         if position is not None:
-            _, end, revision = next(position.within(low, b""))
+            _, end, arguments["revision"] = next(position.within(low, b""))
             high = min(high, end or END)
-            query += f"&revision={revision}"
-        if high != END:
-            query += f"&end={quote_from_bytes(high, safe='')}"
-        url = f"{endpoint}/v1/shards/{request.route.shard}/backup?{query}"
-        with PieceWriter(self._folder.new_piece(), compress=self._compress, keys=self._folder.keys) as piece:
-            try:
-                async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
-                    if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):
-                        reason = (await _reason(response)).removeprefix(f"{code}: ")
-                        raise CommandFailed(code, reason, hint=ACCESS_HINTS[code])
-                    if response.status != 200:
-                        reason = await _reason(response)
-                        if reason.startswith("COMPACTED"):
-                            self._snapshots.problems[request.keyspace] = reason
-                        raise Failed(reason)
-                    await self._write(response, piece, request)
-            except (aiohttp.ClientError, TimeoutError, ConnectionError) as error:
-                raise NotReached(describe(error)) from None
-            return piece.finish()
-
-    async def _write(self, response: aiohttp.ClientResponse, piece: PieceWriter, request: RangeRequest) -> None:
-        reader = FrameReader()
         loop = asyncio.get_running_loop()
-        async for data in response.content.iter_any():
-            for frame in reader.feed(data):
-                if frame.kind is Kind.HEADER:
-                    self._check_header(frame, request)
-                records = piece.add(frame)
-                self._advance(records, len(frame.body))
-            await asyncio.sleep(self._bucket.reserve(len(data), now=loop.time()))
-        reader.finish()
+        with PieceWriter(self._folder.new_piece(), compress=self._compress, keys=self._folder.keys) as piece:
+            async with aclosing(self._reader.frames(endpoint, request.route.shard, (low, high), arguments)) as frames:
+                async for frame in frames:
+                    if frame.kind is Kind.HEADER:
+                        self._check_header(frame, request)
+                    self._advance(piece.add(frame), len(frame.body))
+                    await asyncio.sleep(self._bucket.reserve(len(frame.body), now=loop.time()))
+            return piece.finish()
 
     def _check_header(self, frame: Frame, request: RangeRequest) -> None:
         header = decode_header(frame.body)
@@ -291,11 +254,3 @@ def _disjoint(requests: Sequence[RangeRequest]) -> list[RangeRequest]:
         ):
             apart.append(request)
     return apart
-
-
-async def _reason(response: aiohttp.ClientResponse) -> str:
-    try:
-        problem: Mapping[str, Any] = await response.json(content_type=None)
-        return f"{problem.get('code')}: {problem.get('detail') or problem.get('title')}"
-    except (ValueError, AttributeError):
-        return f"HTTP status {response.status}"

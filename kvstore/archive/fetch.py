@@ -1,0 +1,152 @@
+"""Copies the pieces of a cut from the cluster to the store.
+
+Invariant: a piece is committed only if it is exactly what was requested: this keyspace, range and pair of revisions.
+Invariant: bases and increments have separate streams, so that no base, however large, delays an increment.
+Invariant: memory is bounded by one block and one upload per stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Protocol, TypeVar
+
+from kvstore.archive.cluster import Cluster, PieceRequest
+from kvstore.archive.cuts import KeyspaceInfo
+from kvstore.archive.storage import Store, StoreError
+from kvstore.backup.frames import BackupDamaged, Frame, Kind, PieceHeader, decode_header
+from kvstore.backup.piece import PieceCheck, PieceEncoder, PieceInfo
+from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, Unauthenticated
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SNAPSHOT_CHUNK_BYTES
+from kvstore.base.rate_limit import TokenBucket
+from kvstore.base.shards import keyspace_range
+from kvstore.base.tasks import Tasks
+from kvstore.operations.snapshots import SnapshotToken
+
+STREAMS_PER_KEYSPACE = 2
+BASE_STREAMS = 4
+INCREMENT_STREAMS = 16
+TRIES = 8  # per piece: about 25 s of pauses, enough for an election or a restart
+PAUSE_SECONDS = 0.2  # doubles
+
+T = TypeVar("T")
+Advance = Callable[[int, int], None]
+"""Counts more keys and bytes as done."""
+
+
+class Blocking(Protocol):
+    def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
+        """Run a call that waits for the store, without holding up the event loop."""
+
+
+def requests_for(keyspace: KeyspaceInfo, new: SnapshotToken, old: SnapshotToken | None) -> Iterator[PieceRequest]:
+    """One for each range in which both cuts have a single revision. Without `old`, those of a base."""
+    for start, end, revision in new.position.within(b"", b""):
+        if old is None:
+            yield PieceRequest(keyspace, start, end, revision, None, new.pin)
+            continue
+        for low, high, since in old.position.within(start, end):
+            if since > revision:
+                raise Compacted("the keyspace's revisions went back")
+            yield PieceRequest(keyspace, low, high, revision, since, old.pin)
+
+
+class Fetcher:
+    def __init__(self, cluster: Cluster, store: Store, blocking: Blocking, *, bytes_per_second: float) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._blocking = blocking
+        self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
+        self._base_streams = asyncio.Semaphore(BASE_STREAMS)
+        self._increment_streams = asyncio.Semaphore(INCREMENT_STREAMS)
+
+    async def fetch(
+        self, requests: list[PieceRequest], new_name: Callable[[], str], advance: Advance
+    ) -> tuple[PieceInfo, ...]:
+        """The stored pieces in key order. Raises KVError, StoreError or BackupDamaged."""
+        queue = requests[::-1]
+        pieces: list[PieceInfo] = []
+
+        async def work() -> None:
+            while queue:
+                request = queue.pop()
+                piece = await self._persist(request, new_name, advance)
+                if piece.file:
+                    pieces.append(piece)
+                if piece.header.end < _full_range(request)[1]:
+                    queue.append(replace(request, start=piece.header.end[KEYSPACE_PREFIX_BYTES:]))
+
+        tasks = Tasks()
+        try:
+            await asyncio.gather(*(tasks.spawn(work(), awaited=True) for _ in range(STREAMS_PER_KEYSPACE)))
+        finally:
+            await tasks.close()
+        return tuple(sorted(pieces, key=lambda piece: piece.range))
+
+    async def _persist(self, request: PieceRequest, new_name: Callable[[], str], advance: Advance) -> PieceInfo:
+        """A piece holds no stream while it waits to be retried."""
+        tries = 0
+        while True:
+            try:
+                async with self._base_streams if request.since is None else self._increment_streams:
+                    if request.since == request.revision:
+                        return await self._confirm(request)
+                    return await self._copy(request, new_name(), advance)
+            except (Compacted, Forbidden, Unauthenticated, Invalid):
+                raise
+            except (KVError, StoreError, BackupDamaged):
+                tries += 1
+                if tries == TRIES:
+                    raise
+            new_name()  # skipping a number tells pruning that a failed upload may have left a file
+            await asyncio.sleep(PAUSE_SECONDS * 2 ** (tries - 1))
+
+    async def _confirm(self, request: PieceRequest) -> PieceInfo:
+        """Nothing is stored for an unchanged range. Only its shard knows that it was pinned, and so missed no TTL."""
+        check = PieceCheck()
+        async with aclosing(self._cluster.read(request)) as frames:
+            async for frame in frames:
+                _check_frame(frame, request)
+                if check.accept(frame):
+                    raise BackupDamaged("the node returned changes between equal revisions")
+        return check.info("", "", 0)
+
+    async def _copy(self, request: PieceRequest, name: str, advance: Advance) -> PieceInfo:
+        loop = asyncio.get_running_loop()
+        upload = await self._blocking(lambda: self._store.upload(name).__enter__())
+        try:
+            encoder = PieceEncoder(upload.write, compress=True)
+            async with aclosing(self._cluster.read(request)) as frames:
+                async for frame in frames:
+                    _check_frame(frame, request)
+                    advance(await self._blocking(partial(encoder.add, frame)), len(frame.body))
+                    await asyncio.sleep(self._bucket.reserve(len(frame.body), now=loop.time()))
+            piece = encoder.info(name)
+            await self._blocking(upload.commit)
+        finally:
+            with suppress(StoreError):  # Store.clean discards what remains
+                await self._blocking(lambda: upload.__exit__(None, None, None))
+        return piece
+
+
+def _full_range(request: PieceRequest) -> tuple[bytes, bytes]:
+    prefix, end = keyspace_range(request.keyspace.number)
+    return prefix + request.start, prefix + request.end if request.end else end
+
+
+def _check_frame(frame: Frame, request: PieceRequest) -> None:
+    if frame.kind is Kind.HEADER:
+        _check_header(decode_header(frame.body), request)
+
+
+def _check_header(header: PieceHeader, request: PieceRequest) -> None:
+    start, end = _full_range(request)
+    if header.cluster != request.keyspace.cluster:
+        raise BackupDamaged(f"the node belongs to another cluster, {header.cluster}")
+    if header.keyspace != request.keyspace.number or header.start != start or not start < header.end <= end:
+        raise BackupDamaged(f"the node returned another range of shard {header.shard} than was requested")
+    if (header.revision, header.since) != (request.revision, request.since):
+        raise BackupDamaged(f"the node returned other revisions of shard {header.shard} than were requested")

@@ -1,0 +1,165 @@
+"""Makes new bases from stored chains, and deletes what retention no longer needs. Every function blocks.
+
+These may run in several processes at once, beside a follower, and be killed at any point.
+
+Invariant: a series' floor is raised before anything below it is deleted, and only to a base whose files are all there.
+Invariant: a piece above the floor is deleted only if the manifest with its number exists and does not name it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from kvstore.archive import cuts, merge
+from kvstore.archive.catalog import Archive, Series
+from kvstore.archive.cuts import CLUSTER, Cut
+from kvstore.archive.storage import AlreadyExists, Store, StoreError, put
+from kvstore.backup.frames import BackupDamaged
+
+DELETED = "the keyspace was deleted"
+
+
+@dataclass(slots=True)
+class Attempt:
+    """Names the pieces of one try at a manifest."""
+
+    series: str
+    number: int
+    id: str
+    names: list[str] = field(default_factory=list)
+
+    def new_name(self) -> str:
+        self.names.append(cuts.piece_name(self.series, self.number, self.id, len(self.names)))
+        return self.names[-1]
+
+    def discard(self, store: Store) -> None:
+        """Only if it is certain that no manifest names them."""
+        for name in self.names:
+            store.delete(name)
+
+
+@dataclass(slots=True)
+class Pruned:
+    cuts: int = 0
+    files: int = 0  # all that were deleted
+    orphans: int = 0  # pieces of failed attempts, and unfinished uploads
+    problems: list[str] = field(default_factory=list)  # damage that kept a series from being pruned
+
+
+def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
+    """Merge the newest chain into a base. Returns None if it has no increments, or another process was first."""
+    series, store = archive.series(series_id), archive.store
+    newest = next(archive.bases(series)).number
+    # An interrupted merge is repeated at the same cut, because only a manifest there makes its pieces orphans.
+    interrupted = [number for number, merged in _pieces(store, series_id) if merged and newest < number <= series.last]
+    chain = archive.chain(series, min(interrupted, default=series.last))
+    if len(chain) == 1:
+        return None
+    cut = chain[-1]
+    attempt = Attempt(series_id, cut.number, cuts.MERGED + attempt_id)
+    try:
+        pieces = tuple(merge.write_base(archive, chain, attempt.new_name))
+    except (StoreError, BackupDamaged):
+        with suppress(StoreError):
+            attempt.discard(store)
+        raise
+    base = cuts.sealed(replace(cut, kind="base", base=cut.number, previous=cut.checksum, pieces=pieces))
+    assert not cuts.problem_of(base), cuts.problem_of(base)
+    try:
+        put(store, cuts.base_name(series_id, cut.number), cuts.encode(base))
+    except AlreadyExists:
+        attempt.discard(store)
+        return None
+    return base
+
+
+def prune(archive: Archive, cutoff_ms: int) -> Pruned:
+    """Delete the chains that no time from `cutoff_ms` on needs, and orphaned pieces. Raises NoArchive."""
+    pruned = Pruned()
+    oldest_ms = min(cutoff_ms, archive.cluster_at().time_ms)
+    for series_id in archive.series_ids(unfinished=True):
+        try:
+            series = archive.series(series_id)
+            _raise_floor(archive, series, _floor_for(archive, series, cutoff_ms), pruned)
+            series = archive.series(series_id)
+            _remove_orphans(archive, series, pruned)
+            if series.numbers:
+                oldest_ms = min(oldest_ms, archive.cut(series_id, series.floor).time_ms)
+        except BackupDamaged as error:
+            pruned.problems.append(str(error))
+    if not pruned.problems:
+        _raise_floor(archive, archive.series(CLUSTER), archive.cluster_at(oldest_ms).number, pruned)
+    pruned.orphans += archive.store.clean()
+    return pruned
+
+
+def _floor_for(archive: Archive, series: Series, cutoff_ms: int) -> int:
+    if not series.numbers:
+        return series.floor
+    last = archive.cut(series.id, series.last)
+    if last.kind == "end" and last.time_ms <= cutoff_ms and _is_obsolete(archive, last, cutoff_ms):
+        return series.last + 1
+    for base in archive.bases(series):
+        if base.time_ms <= cutoff_ms:
+            stored = set(archive.store.list(f"pieces/{series.id}/{base.number:012}-"))
+            if missing := [piece.file for piece in base.pieces if piece.file not in stored]:
+                raise BackupDamaged(f"{missing[0]} is missing")
+            return base.number
+    return series.floor
+
+
+def _is_obsolete(archive: Archive, end: Cut, cutoff_ms: int) -> bool:
+    """The last chain of a lost cluster may be the only copy, so it stays until its name has a later history."""
+    return end.reason == DELETED or any(
+        span.keyspace.name == end.keyspace.name
+        and span.keyspace.series != end.keyspace.series
+        and span.from_ms <= cutoff_ms
+        and span.to_ms > end.time_ms
+        for span in archive.spans()
+    )
+
+
+def _raise_floor(archive: Archive, series: Series, floor: int, pruned: Pruned) -> None:
+    """Also finishes an interrupted prune."""
+    store = archive.store
+    if floor > series.floor:
+        put(store, cuts.floor_name(series.id, floor), b"")
+        pruned.cuts += 0 if series.id == CLUSTER else floor - series.floor
+    if floor == 1:
+        return
+    for folder in ("cuts", "bases", "pieces", "pruned"):
+        for name in store.list(f"{folder}/{series.id}/"):
+            match = cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name)
+            if match and int(match["number"]) < floor:
+                store.delete(name)
+                pruned.files += 1
+
+
+def _remove_orphans(archive: Archive, series: Series, pruned: Pruned) -> None:
+    for (number, merged), names in _pieces(archive.store, series.id).items():
+        if number not in (series.merged if merged else series.numbers):
+            continue
+        # The files of a single attempt without a failed upload are the manifest's, which then need not be read.
+        # The exception is a manifest without pieces, such as an end; its orphans stay until it is pruned.
+        attempt = names[0].rpartition("-")[0]
+        if set(names) == {f"{attempt}-{index}.kvb" for index in range(len(names))}:
+            continue
+        named = {piece.file for piece in archive.cut(series.id, number, merged=merged).pieces}
+        for name in names:
+            if name not in named:
+                archive.store.delete(name)
+                pruned.files += 1
+                pruned.orphans += 1
+
+
+def _pieces(store: Store, series: str) -> dict[tuple[int, bool], list[str]]:
+    """The stored pieces by number, and by whether they are of a merged base."""
+    found = defaultdict(list)
+    for name in store.list(f"pieces/{series}/"):
+        if match := cuts.PIECE.fullmatch(name):
+            found[int(match["number"]), match["attempt"].startswith(cuts.MERGED)].append(name)
+    return found

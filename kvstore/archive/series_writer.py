@@ -1,0 +1,309 @@
+"""Extends the series of one keyspace, one cut at a time.
+
+Invariant: the newest stored cut stays pinned until the next manifest is known to be stored, and also at exit.
+Invariant: once a manifest may have been stored, its pin and pieces are kept until the store has given an answer.
+Invariant: a cut that is not yet stored has a short TTL, so the pin of a killed follower soon expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from kvstore.archive import cuts
+from kvstore.archive.catalog import Archive
+from kvstore.archive.cluster import Cluster
+from kvstore.archive.cuts import Cut, KeyspaceInfo
+from kvstore.archive.fetch import Advance, Blocking, Fetcher, requests_for
+from kvstore.archive.retention import DELETED, Attempt
+from kvstore.archive.storage import AlreadyExists, StoreError, put
+from kvstore.backup.frames import BackupDamaged
+from kvstore.base.clock import Clock
+from kvstore.base.errors import Compacted, Forbidden, KVError, Unauthenticated
+from kvstore.base.times import format_ms
+from kvstore.operations.snapshots import SNAPSHOT_TTL_MS_MAX, SnapshotToken
+
+logger = logging.getLogger(__name__)
+
+NEW_PIN_TTL_MS = 60_000
+RENEWALS_PER_TTL = 4  # each wakes hibernating shards, but a restart has only what is left of the TTL
+CLEANUP_SECONDS = 3.0
+REPLACED = "the cluster was recovered or replaced"
+
+
+class Overtaken(Exception):
+    """Another process has written to the series."""
+
+
+@dataclass(slots=True)
+class Shared:
+    """What the writers of one follower have in common."""
+
+    cluster: Cluster
+    archive: Archive
+    fetcher: Fetcher
+    blocking: Blocking
+    clock: Clock
+    rng: random.Random
+    progress: Callable[[], AbstractContextManager[Advance]]  # of a base
+    refresh_ms: int  # even an idle keyspace gets a cut this often, so that its old files can be pruned
+    grace_ms: int = 0
+    latest_ms: int = 0  # of all labels
+    unchanged: dict[str, tuple[int, int]] = field(default_factory=dict)  # as in IdleRecord
+
+    def label(self, *, after: int = 0) -> int:
+        """The wall time, except that it never goes back."""
+        self.latest_ms = max(self.latest_ms, self.clock.wall_ms(), after + 1)
+        return self.latest_ms
+
+
+@dataclass(frozen=True, slots=True)
+class _Draft:
+    """A manifest whose pieces are stored."""
+
+    cut: Cut
+    attempt: Attempt
+    begun: float = 0.0  # loop times before and after its snapshot was taken
+    taken: float = 0.0
+
+
+class SeriesWriter:
+    """`step` and `end` must not overlap. They raise KVError, StoreError, BackupDamaged, KeyMismatch or Overtaken."""
+
+    def __init__(self, shared: Shared, keyspace: KeyspaceInfo) -> None:
+        self._shared = shared
+        self._loop = asyncio.get_running_loop()
+        self.keyspace = keyspace
+        self.head: Cut | None = None  # the newest manifest that can be read
+        self.current_at: float | None = None  # the loop time at which the keyspace last equalled `head`
+        self.needs_base = ""  # the reason, if the chain is not to be continued
+        self.added_bytes = self.added_pieces = 0  # by this process, since the last base
+        self._number = 0  # of the next manifest; 0 until the series has been read
+        self._lost = False  # whether the next base follows a gap
+        self._head_taken: float | None = None
+        self._draft: _Draft | None = None
+        self._renew_at: dict[str, float] = {}  # by snapshot token
+
+    async def step(self) -> None:
+        """Store a cut, unless nothing has changed."""
+        if await self._resume():
+            return
+        try:
+            if self._is_continuous() and await self._is_idle():
+                return
+            await self._cut()
+        except Compacted as error:
+            if not self._is_continuous():
+                raise
+            await self._require_head()  # a follower that overtook this one has released the pin
+            logger.warning("%s: history was lost, which leaves a gap: %s", self.keyspace.name, error.message)
+            self._lost, self.needs_base = True, "history was lost"
+            await self._cut()
+
+    async def end(self, reason: str) -> bool:
+        """Close the series. Returns False if the keyspace still answers, as after a stale listing."""
+        await self._resume()
+        if self.head is None or self.head.kind == "end":
+            return True
+        if reason == DELETED:
+            try:
+                await self._shared.cluster.changed(self.keyspace.name, self.head.snapshot)
+            except (Forbidden, Unauthenticated):  # it may only be hidden
+                raise
+            except KVError:
+                pass
+            else:
+                return False
+        time_ms = self._shared.label(after=self._known_ms())
+        self._lost |= reason != DELETED or time_ms - self._known_ms() > self._shared.grace_ms
+        end = self._manifest(kind="end", base=self.head.base, time_ms=time_ms, reason=reason)
+        self._draft = _Draft(end, self._attempt())
+        await self._publish(self._draft)
+        return True
+
+    async def renew_pins(self) -> None:
+        """Call every few seconds, also during a step."""
+        for snapshot, due in list(self._renew_at.items()):
+            if due <= self._loop.time():
+                await self._renew(snapshot)
+
+    # -- what is stored
+
+    async def _resume(self) -> bool:
+        """Read the series if needed. Returns whether that left a manifest of an earlier step to be published."""
+        if not self._number:
+            await self._load()
+        if self._draft is None:
+            return False
+        await self._publish(self._draft)
+        return True
+
+    async def _load(self) -> None:
+        shared = self._shared
+        series = await shared.blocking(partial(shared.archive.series, self.keyspace.series))
+        head = await shared.blocking(partial(shared.archive.newest, series))
+        self.head, self._head_taken, self._renew_at = head, None, {}
+        self._lost, self.needs_base = False, ""
+        if head is not None and head.number != series.last:
+            self._lost, self.needs_base = True, "a manifest is damaged"
+        elif head is not None and head.kind == "end":
+            self._lost, self.needs_base = True, "the keyspace is back"
+        elif head is not None:
+            self._renew_at[head.snapshot] = 0.0
+            await self._renew(head.snapshot)
+            with suppress(BackupDamaged):  # the last follower may have died before it released this one
+                if head.number > series.floor:
+                    before = await shared.blocking(partial(shared.archive.cut, series.id, head.number - 1))
+                    await self._release(before.snapshot)
+        shared.latest_ms = max(shared.latest_ms, self._known_ms())
+        self._number = series.last + 1
+
+    async def _require_head(self) -> None:
+        series = await self._shared.blocking(partial(self._shared.archive.series, self.keyspace.series))
+        if series.last >= self._number:
+            self._number = 0
+            raise Overtaken
+
+    def _is_continuous(self) -> bool:
+        return self.head is not None and not self._lost
+
+    def _known_ms(self) -> int:
+        """The last time at which the keyspace is known to have equalled `head`."""
+        if self.head is None:
+            return 0
+        number, until_ms = self._shared.unchanged.get(self.keyspace.series, (0, 0))
+        return max(self.head.time_ms, until_ms if number == self.head.number else 0)
+
+    # -- one cut
+
+    async def _is_idle(self) -> bool:
+        assert self.head is not None
+        begun, time_ms = self._loop.time(), self._shared.label()
+        if await self._shared.cluster.changed(self.keyspace.name, self.head.snapshot):
+            return False
+        self.current_at = begun
+        self._shared.unchanged[self.keyspace.series] = self.head.number, time_ms
+        is_recent = time_ms - self.head.time_ms < self._shared.refresh_ms
+        return is_recent and self.keyspace == self.head.keyspace and not self.needs_base
+
+    async def _cut(self) -> None:
+        shared, keyspace = self._shared, self.keyspace
+        parent = None if self.needs_base else self.head
+        begun, elapsed_ms = self._loop.time(), self._elapsed_ms()
+        snapshot = await shared.cluster.take(keyspace.name, NEW_PIN_TTL_MS)
+        taken, time_ms = self._loop.time(), shared.label(after=self._known_ms())
+        self._renew_at[snapshot] = begun + NEW_PIN_TTL_MS / 1_000 / RENEWALS_PER_TTL
+        attempt = self._attempt()
+        try:
+            new = SnapshotToken.decode(snapshot, bytes.fromhex(keyspace.series))  # the name may have been reused
+            requests = list(requests_for(keyspace, new, SnapshotToken.decode(parent.snapshot) if parent else None))
+            if parent is None:
+                logger.info("%s: reading a base", keyspace.name)
+            with nullcontext(_ignore) if parent else shared.progress() as advance:
+                pieces = await shared.fetcher.fetch(requests, attempt.new_name, advance)
+            read_ms = int((self._loop.time() - begun) * 1_000) + 1
+            await self._renew(snapshot)
+        except BaseException:
+            await self._discard(snapshot, attempt)
+            raise
+        cut = self._manifest(
+            kind="increment" if parent else "base",
+            base=parent.base if parent else self._number,
+            time_ms=time_ms,
+            snapshot=snapshot,
+            elapsed_ms=elapsed_ms,
+            read_ms=read_ms,
+            pieces=pieces,
+            reason="" if parent else self.needs_base,
+        )
+        self._draft = _Draft(cut, attempt, begun, taken)
+        await self._publish(self._draft)
+
+    def _elapsed_ms(self) -> int:
+        if self._head_taken is not None:
+            return int((self._loop.time() - self._head_taken) * 1_000)
+        return max(0, self._shared.clock.wall_ms() - self.head.time_ms) if self.head else 0
+
+    def _attempt(self) -> Attempt:
+        return Attempt(self.keyspace.series, self._number, self._shared.rng.randbytes(8).hex())
+
+    def _manifest(self, **fields: Any) -> Cut:
+        cut = Cut(
+            format=cuts.FORMAT,
+            archive=self._shared.archive.id,
+            number=self._number,
+            previous=self.head.checksum if self.head else "",
+            keyspace=self.keyspace,
+            gap_from_ms=self._known_ms() if self._lost else None,
+            **fields,
+        )
+        assert not cuts.problem_of(cut), cuts.problem_of(cut)
+        return cuts.sealed(cut)
+
+    async def _publish(self, draft: _Draft) -> None:
+        """After a StoreError the draft stays, and the next step repeats this."""
+        shared, cut, series = self._shared, draft.cut, self.keyspace.series
+        try:
+            await shared.blocking(
+                partial(put, shared.archive.store, cuts.cut_name(series, cut.number), cuts.encode(cut))
+            )
+            # Pruning frees old numbers, but it raises the floor first.
+            is_stored = await shared.blocking(partial(shared.archive.floor, series)) <= cut.number
+        except AlreadyExists:
+            is_stored = False
+        self._draft = None
+        if not is_stored:
+            self._number = 0
+            await self._discard(cut.snapshot, draft.attempt)
+            raise Overtaken
+        old, self.head, self._number = self.head, cut, cut.number + 1
+        self._head_taken, self.current_at = draft.taken, draft.begun
+        shared.unchanged.pop(series, None)
+        if cut.kind == "increment":
+            self.added_bytes += cut.size
+            self.added_pieces += len(cut.pieces)
+        else:
+            self._lost, self.needs_base, self.added_bytes, self.added_pieces = False, "", 0, 0
+        what = cut.reason if cut.kind == "end" else f"{cut.records:,} keys, {cut.file_bytes:,} bytes"
+        logger.info(
+            "%s: stored %s %d of %s: %s", self.keyspace.name, cut.kind, cut.number, format_ms(cut.time_ms), what
+        )
+        if old is not None:
+            await self._release(old.snapshot)
+
+    async def _discard(self, snapshot: str, attempt: Attempt) -> None:
+        """Best effort: the pin expires, and pruning removes the pieces."""
+        with suppress(TimeoutError, StoreError):
+            async with asyncio.timeout(CLEANUP_SECONDS):
+                await self._release(snapshot)
+                await self._shared.blocking(partial(attempt.discard, self._shared.archive.store))
+
+    # -- pins
+
+    async def _renew(self, snapshot: str) -> None:
+        begun = self._loop.time()
+        try:
+            await self._shared.cluster.renew(self.keyspace.name, snapshot, SNAPSHOT_TTL_MS_MAX)
+        except Compacted:  # the next read finds the gap
+            self._renew_at.pop(snapshot, None)
+        except KVError as error:
+            logger.debug("%s: a pin was not renewed: %s", self.keyspace.name, error.message)
+        else:
+            if snapshot in self._renew_at:
+                self._renew_at[snapshot] = begun + SNAPSHOT_TTL_MS_MAX / 1_000 / RENEWALS_PER_TTL
+
+    async def _release(self, snapshot: str) -> None:
+        self._renew_at.pop(snapshot, None)
+        if snapshot:
+            with suppress(KVError):  # it expires
+                await self._shared.cluster.renew(self.keyspace.name, snapshot, 0)
+
+
+def _ignore(_keys: int, _size: int) -> None:
+    return
