@@ -63,6 +63,7 @@ nav:
       - placement.md
       - upgrades.md
       - backup.md
+      - archive.md
       - import-export.md
       - alerts.md
       - failures.md
