@@ -18,9 +18,10 @@ from kvstore.base.errors import Code
 from kvstore.base.key_ranges import overlap
 from kvstore.base.position import Position
 from kvstore.operations import Failure
-from kvstore.operations.snapshots import ChangePin, PinCut
+from kvstore.operations.snapshots import PIN_ID_BYTES, ChangePin, PinCut
 
 PINS_MAX = 256  # per shard; a merge may exceed it
+CUT = b"c"
 
 PIN_LOST: Final = Failure(
     int(Code.COMPACTED), "The snapshot has expired or was released, or too much has been written since it was taken."
@@ -29,13 +30,17 @@ PIN_IN_SESSION: Final = Failure(int(Code.INVALID), "A pin cannot be changed in a
 TOO_MANY_PINS: Final = Failure(int(Code.OVERLOADED), f"A shard can have at most {PINS_MAX} open snapshots.")
 
 
-class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
-    id: bytes
+class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    id: bytes  # followed by CUT for a cut; a field would keep 0.3 from reading any image with a pin
     start: bytes
     end: bytes
     revision: int  # the changes after it are kept
     until: int  # a timestamp
-    cut: bool = False  # the shard records notes; omitted otherwise, so that 0.3 can read the image
+
+    @property
+    def cut(self) -> bool:
+        """Whether it makes the shard record notes (change_log.py)."""
+        return len(self.id) > PIN_ID_BYTES
 
 
 Pins = tuple[Pin, ...]
@@ -62,12 +67,12 @@ def keeps_cut(pins: Pins, pin: bytes, start: bytes, end: bytes, revision: int) -
 
     No other pin can vouch for that: without one, a TTL, a lease or an import changes the shard at the same revision.
     """
-    return is_pinned(tuple(one for one in pins if one.cut and one.id == pin), start, end, revision)
+    return is_pinned(tuple(one for one in pins if one.id == pin + CUT), start, end, revision)
 
 
 def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> Pins | Failure:
     start, end, until = operation.start, operation.end, stamp + operation.ttl_ms
-    own = [pin for pin in pins if pin.id == operation.pin and overlap(start, end, pin.start, pin.end)]
+    own = [pin for pin in pins if pin.id[:PIN_ID_BYTES] == operation.pin and overlap(start, end, pin.start, pin.end)]
     others = tuple(pin for pin in pins if pin not in own)
     if not operation.ttl_ms:
         return others
@@ -76,7 +81,8 @@ def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> P
             return PIN_LOST
         if len(pins) >= PINS_MAX:
             return TOO_MANY_PINS
-        own += [Pin(operation.pin, *gap, revision, until, type(operation) is PinCut) for gap in gaps]
+        name = operation.pin + CUT if type(operation) is PinCut else operation.pin
+        own += [Pin(name, *gap, revision, until) for gap in gaps]
     return others + tuple(replace(pin, until=until) for pin in own)
 
 

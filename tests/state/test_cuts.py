@@ -4,6 +4,7 @@ import asyncio
 import random
 from itertools import count
 
+import msgspec
 import pytest
 
 from kvstore.base.errors import Code, Compacted
@@ -33,6 +34,7 @@ from kvstore.operations.snapshots import ChangePin, PinCut, ReadPin, ScanAt
 from kvstore.state.command import Maintain
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases
+from kvstore.state.pins import Pin
 from kvstore.state.shard import ShardState
 from kvstore.state.timers import Timer
 from kvstore.storage.memory import MemoryDisk, MemoryStateStore
@@ -264,3 +266,7 @@ async def test_notes_are_not_events(settings):
         assert (scanned.lifetimes[0][0] > 0) == (revision < first + 2)
         if settings.etcd:
             assert [one.value for one in shard.read([Range(0, b"", b"", revision=revision)])[0].items] == [b"1"]
+
+
+def test_a_pin_has_the_fields_that_0_3_reads():
+    assert msgspec.msgpack.encode(Pin(b"id", b"a", b"b", 1, 2)) == msgspec.msgpack.encode([b"id", b"a", b"b", 1, 2])
