@@ -17,17 +17,16 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-from kvstore.archive.follower import Follower, Options
-from kvstore.cli.backups.archive_cluster import RestCluster
-
 from benchmarks import clusters
 from benchmarks.load import VALUE, Sample, closed_loop, cpu_seconds, milliseconds, native_call, scattered_keys
 from benchmarks.processes import KVCTL, kvctl, output_of
 from benchmarks.report import MISSING, Table, middle, ratio
 from benchmarks.run import Run
 from kvstore.archive.catalog import Archive
+from kvstore.archive.follower import Follower, Options
 from kvstore.archive.storage import DirectoryStore
 from kvstore.base.clock import SystemClock
+from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.rest import Rest
 from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.bulk import put_all
