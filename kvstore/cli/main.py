@@ -36,6 +36,7 @@ KVCTL = {
     "backup": "backups.backup:backup",
     "archive": "backups.archive:archive",
     "restore": "backups.restore:restore",
+    "rewind": "backups.rewind:rewind",
     "recover": "backups.recover:recover",
     "top": "diagnosis.top:top",
     "doctor": "diagnosis.doctor:doctor",
