@@ -1,0 +1,199 @@
+"""`kvctl restore` and `kvctl archive verify` on handmade archives."""
+
+import itertools
+import json
+from pathlib import Path
+
+import pytest
+
+from kvstore.archive import cuts
+from kvstore.archive.storage import DirectoryStore, EncryptedStore
+from kvstore.backup.encryption import Keys
+from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.manifest import KeyspaceSettings
+from kvstore.base.policy_document import PolicyDocument, TenantEntry
+from kvstore.base.times import format_ms
+from kvstore.cli.backups import restore
+from kvstore.cli.failure import CommandFailed
+from kvstore.storage.protocol import Record
+from kvstore.testing.local_cluster import FreePort, ThreadedCluster
+from tests.archive.handmade import STEP_MS, Handmade
+from tests.backup.pieces import NOW_MS, SOME_DATA, write_backup
+from tests.cli.conftest import Kvctl
+
+HOUR_MS = 3_600_000
+NAMES = (f"ks{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(1) as running:
+        yield running
+
+
+@pytest.fixture
+def ctl(cluster):
+    return Kvctl(cluster.endpoints[0])
+
+
+@pytest.fixture
+def made(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return Handmade(DirectoryStore(Path("arc")))
+
+
+@pytest.fixture
+def offline():
+    """For errors that must come before any request."""
+    port = FreePort.take()
+    yield Kvctl(port.address)
+    port.close()
+
+
+def at(step):
+    return format_ms(NOW_MS + int(step * STEP_MS))
+
+
+def hours_left(ctl, keyspace):
+    rows = map(json.loads, ctl("export", "-", "--keyspace", keyspace).stdout.splitlines())
+    return {row["key"]: (row["value"], round(row.get("ttl_ms", 0) / HOUR_MS)) for row in rows}
+
+
+def test_a_time_selects_the_last_cut_with_its_ttls_and_leases(ctl, made):
+    shop, lease = made.keyspace(), LeaseGrant(7, 2 * HOUR_MS, "me")
+    shop.add({b"gone": b"1", b"timed": (b"1", 9 * HOUR_MS, 0)})
+    shop.add({b"gone": None, b"held": (b"2", 0, 7)}, leases=[lease], elapsed_ms=4 * HOUR_MS)
+    shop.add({b"held": None, b"timed": b"3"})
+    answer = ctl.json("restore", "arc", "--at", at(2.9), "--as", "then")
+    assert answer["cuts"] == {"then": {"time": at(2), "number": 2, "keyspace": "shop"}}
+    assert (answer["records"], answer["expiring"]) == (2, 2)
+    assert hours_left(ctl, "then") == {"held": ("2", 2), "timed": ("1", 5)}
+    assert ctl.json("put", "k", "v", "--keyspace", "then")["revision"] > answer["revisions"]["then"] > 10**12
+    ctl("lease", "revoke", "7", "--keyspace", "then")
+    ctl("get", "held", "--keyspace", "then", exit_code=3)
+    assert f"keyspace newest: the cut of {at(3)}" in ctl("restore", "arc", "--as", "newest").stdout
+    assert hours_left(ctl, "newest") == {"timed": ("3", 0)}
+
+
+def test_a_whole_restore_has_the_keyspaces_limits_and_settings_of_its_time(ctl, made):
+    tenants = (TenantEntry("dropped", quota_bytes=12_345), TenantEntry("later", quota_bytes=1))
+    made.set_cluster(NOW_MS + 1, policy=PolicyDocument((), tenants), settings={"rebalance": False})
+    made.set_cluster(NOW_MS + 2 * STEP_MS)
+    dropped, later = made.keyspace("dropped", 1), made.keyspace("later", 2)
+    dropped.add({b"k": b"dropped"})
+    dropped.add(kind="end", reason="deleted")
+    later.add({b"k": b"later"}, time_ms=NOW_MS + 3 * STEP_MS)
+    made.keyspace("k8s", 3, settings=KeyspaceSettings(kind="etcd")).add({b"k": b"etcd"})
+    assert list(ctl.json("restore", "arc", "--at", at(1.5), "--settings")["cuts"]) == ["dropped", "k8s"]
+    rows = {row["name"]: row for row in ctl.json("keyspaces")}
+    assert (rows["dropped"]["quota_bytes"], rows["k8s"]["kind"], "later" in rows) == (12_345, "etcd", False)
+    assert {row["name"]: row["value"] for row in ctl.json("settings")["settings"]}["rebalance"] is False
+    assert list(ctl.json("restore", "arc")["cuts"]) == ["k8s", "later"]
+    assert [ctl("get", "k", "--keyspace", name).stdout.strip() for name in ("k8s", "later")] == ["etcd", "later"]
+
+
+def interrupted(ctl, monkeypatch, *arguments):
+    """Fail after the records were sent."""
+    write = restore.KeyspaceRestore.write
+
+    async def failing(self, *arguments):
+        await write(self, *arguments)
+        raise CommandFailed("TIMEOUT", "no answer", hint=restore.RESUME_HINT)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restore.KeyspaceRestore, "write", failing)
+        return ctl(*arguments, exit_code=1).stderr
+
+
+@pytest.mark.parametrize("change", [{b"a": None}, {b"a": b"2"}])
+def test_a_rerun_refuses_another_cut_and_resumes_the_printed_one(ctl, made, monkeypatch, change):
+    shop, name = made.keyspace(), next(NAMES)
+    shop.add({b"a": b"1"})
+    shop.add({b"b": b"1"})
+    assert f"again with --at {at(2)}" in interrupted(ctl, monkeypatch, "restore", "arc", "--as", name)
+    shop.merge()
+    shop.add(change)
+    assert "pass the --at that it printed" in ctl.error("restore", "arc", "--as", name, exit_code=1)
+    assert "resuming" in ctl("restore", "arc", "--as", name, "--at", at(2)).stderr
+    assert hours_left(ctl, name) == {"a": ("1", 0), "b": ("1", 0)}
+
+
+def test_a_rerun_with_a_newer_cut_keeps_no_ttl_of_the_older(ctl, made, monkeypatch):
+    shop, record = made.keyspace(), Record(b"v", 1, 1, 1)
+    shop.add({b"kept": (record, HOUR_MS, 0), b"longer": (record, HOUR_MS, 0), b"timed": record})
+    interrupted(ctl, monkeypatch, "restore", "arc", "--as", "retimed")
+    shop.add({b"kept": record, b"longer": (record, 9 * HOUR_MS, 0), b"timed": (record, 2 * HOUR_MS, 0)})
+    ctl("restore", "arc", "--as", "retimed")
+    assert hours_left(ctl, "retimed") == {"kept": ("v", 0), "longer": ("v", 9), "timed": ("v", 2)}
+
+
+def test_the_next_version_of_a_leased_key_is_not_taken_for_its_attachment(ctl, made, monkeypatch):
+    shop = made.keyspace()
+    shop.add({b"k": (b"v", 0, 7)}, leases=[LeaseGrant(7, HOUR_MS, "")])
+    shop.add({b"k": b"v"})
+    interrupted(ctl, monkeypatch, "restore", "arc", "--as", "detached")
+    assert "not empty" in ctl.error("restore", "arc", "--as", "detached", "--at", at(1), exit_code=1)
+
+
+def test_a_finished_restore_is_recognized_after_its_cut_became_a_base(ctl, made):
+    shop = made.keyspace()
+    shop.add({b"a": b"1"})
+    shop.add({b"b": b"1"})
+    first = ctl.json("restore", "arc", "--as", "twice")
+    shop.merge()
+    assert ctl.json("restore", "arc", "--as", "twice")["revisions"] == first["revisions"]
+
+
+@pytest.mark.parametrize("only", [(), ("--only", "shop")])
+@pytest.mark.parametrize(("step", "words", "nearest"), [(0.5, "before", [1]), (5, "gap", [2, 9]), (99, "up to", [9])])
+def test_a_time_that_is_not_restorable_names_the_nearest(offline, made, only, step, words, nearest):
+    shop = made.keyspace()
+    shop.add()
+    shop.add()
+    shop.add(kind="base", time_ms=NOW_MS + 9 * STEP_MS, gap_from_ms=NOW_MS + 2 * STEP_MS, reason="history was lost")
+    error = json.loads(offline.error("restore", "arc", "--at", at(step), *only, "-o", "json", exit_code=1))
+    assert words in error["message"]
+    assert error["nearest"] == list(map(at, nearest))
+    assert " or ".join(error["nearest"]) in error["hint"]
+
+
+def test_damage_stops_a_restore_before_any_request_but_spares_other_keyspaces(ctl, offline, made):
+    first, second = made.keyspace("a", 1), made.keyspace("b", 2)
+    for series in (first, second):
+        series.add({b"k": b"1"})
+        series.add({b"k": b"2"})
+    assert "is valid: 4 cuts of 2 keyspaces" in offline("archive", "verify", "arc").stdout
+    for name in (second.cuts[0].pieces[0].file, second.cuts[1].pieces[0].file, cuts.cut_name(second.info.series, 2)):
+        path = Path("arc", name)
+        intact = path.read_bytes()
+        path.write_bytes(intact[:-1])
+        assert f"DAMAGED: {name}" in offline.error("restore", "arc", exit_code=1)
+        assert f"DAMAGED: {name}" in offline.error("restore", "arc", "--only", "b", exit_code=1)
+        assert name in json.loads(offline("archive", "verify", "arc", "-o", "json", exit_code=1).stdout)["problems"][0]
+        assert ctl.json("restore", "arc", "--only", "a", "--as", next(NAMES))["records"] == 1
+        path.write_bytes(intact)
+
+
+def test_an_encrypted_archive_needs_its_key(ctl, offline, made):
+    for name in ("right", "wrong"):
+        Path(name).write_text((name.encode() * 7)[:32].hex())
+    Handmade(EncryptedStore(DirectoryStore(Path("secret")), Keys.load("right"))).keyspace().add({b"k": b"v"})
+    for command in (("restore", "secret"), ("archive", "verify", "secret")):
+        assert "KEY_MISSING" in offline.error(*command, exit_code=1)
+        assert "WRONG_KEY" in offline.error(*command, "--encryption-key-file", "wrong", exit_code=1)
+    assert ctl.json("restore", "secret", "--as", "opened", "--encryption-key-file", "right")["records"] == 1
+
+
+def test_wrong_arguments(offline, made):
+    assert "no cut" in offline.error("restore", "arc", exit_code=1)
+    made.keyspace("a", 1).add()
+    made.keyspace("b", 2).add()
+    Path("plain").mkdir()
+    write_backup(Path("plain"), SOME_DATA, ())
+    assert "it holds a, b" in offline.error("restore", "arc", "--only", "c", exit_code=3)
+    assert "exactly one keyspace" in offline("restore", "arc", "--as", "c", exit_code=2).stderr
+    assert "no zone" in offline("restore", "arc", "--at", "2026-01-01T00:00", exit_code=2).stderr
+    assert "--at needs an archive" in offline("restore", "plain", "--at", "1m ago", exit_code=2).stderr
+    assert "neither a directory" in offline.error("restore", "unknown://x", exit_code=1)
+    for path in ("plain", "missing"):
+        assert "no archive" in offline.error("archive", "verify", path, exit_code=3)
