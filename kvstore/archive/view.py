@@ -1,6 +1,6 @@
 """An archive as it was when it was first listed, for a command that resolves many keyspaces.
 
-Invariant: a damaged series hides no other, but is listed in `damage`, and the caller must decide whether it matters.
+Invariant: a damaged series hides no other, but `damage_at` lists it, and the caller decides whether it matters.
 """
 
 from __future__ import annotations
@@ -8,9 +8,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 
-from kvstore.archive.catalog import Archive, Chain, Series, Span
-from kvstore.archive.cuts import Cut
+from kvstore.archive.catalog import Archive, Chain, Gap, Series, Span
+from kvstore.archive.cuts import CLUSTER, NUMBERED, PIECE, Cut, IdleRecord, cut_name
 from kvstore.archive.storage import Store
 from kvstore.backup.frames import BackupDamaged
 
@@ -20,8 +21,8 @@ class ArchiveView(Archive):
 
     def __init__(self, store: Store, parallel: int = 1) -> None:
         super().__init__(store)
-        self.damage: list[BackupDamaged] = []  # set by `spans`
-        self.unfinished = 0  # likewise: the keyspaces whose first base is incomplete
+        self.unfinished = 0  # keyspaces whose first base is incomplete; set by `spans`
+        self._damage: list[tuple[str, int | None]] = []  # with the time until which it hides a keyspace
         self._parallel = parallel
         self._spans: list[Span] | None = None
         self._cuts: dict[tuple[str, int, bool], Cut] = {}
@@ -35,15 +36,44 @@ class ArchiveView(Archive):
     def spans(self) -> list[Span]:
         if self._spans is None:
             self.cluster_at()
-            idle, found = self.idle_record(), []
-            for series in map(self.series, self.series_ids()):
-                self.unfinished += series.last == 0
-                try:
-                    found += self.spans_of(series, idle)
-                except BackupDamaged as error:
-                    self.damage.append(error)
+            idle = self.idle_record()
+            reached = self._reached(idle)  # before listing a series, so that a follower's progress is not damage
+            found = [span for one in sorted(reached) for span in self._spans_of(self.series(one), reached[one], idle)]
             self._spans = sorted(found, key=lambda span: (span.keyspace.name, span.from_ms))
         return self._spans
+
+    def _reached(self, idle: IdleRecord | None) -> dict[str, int]:
+        """For each series, a manifest number that other files prove to have existed."""
+        reached: dict[str, int] = {}
+        for name in self.store.list():
+            if found := PIECE.fullmatch(name) or NUMBERED.fullmatch(name):  # a piece is written before its manifest
+                reached[found["series"]] = max(reached.get(found["series"], 0), int(found["number"]) - 1)
+        reached.pop(CLUSTER, None)
+        unchanged = idle.unchanged if idle else {}
+        return {series: max(number, unchanged.get(series, (0, 0))[0]) for series, number in reached.items()}
+
+    def _spans_of(self, series: Series, reached: int, idle: IdleRecord | None) -> list[Span]:
+        lost = f"{cut_name(series.id, reached)} is missing" if reached > series.last else ""
+        try:
+            spans = self.spans_of(series, idle)
+        except BackupDamaged as error:
+            spans, lost = [], str(error)
+        if not spans:
+            self.unfinished += series.last == 0
+            self._damage += [(lost, None)] if lost else []
+            return []
+        if lost and spans[-1].is_open:
+            spans[-1] = replace(spans[-1], gap=Gap(spans[-1].to_ms, None, lost))
+        try:
+            self.cut(series.id, series.floor)
+        except BackupDamaged as error:
+            self._damage.append((str(error), spans[0].from_ms))
+        return spans
+
+    def damage_at(self, time_ms: int | None) -> list[str]:
+        """The problems that may hide a keyspace at that time. None means now."""
+        self.spans()
+        return [text for text, end_ms in self._damage if end_ms is None or (time_ms is not None and time_ms < end_ms)]
 
     def chain(self, series: Series, number: int) -> Chain:
         if self._parallel > 1 and number in series.numbers:

@@ -174,6 +174,17 @@ def test_damage_stops_a_restore_before_any_request_but_spares_other_keyspaces(ct
         path.write_bytes(intact)
 
 
+@pytest.mark.parametrize(("lost", "time"), [([1], ("--at", at(1))), ([2, 3], ()), ([1, 2, 3], ())])
+def test_missing_manifests_do_not_silently_drop_a_keyspace_or_its_newest_cuts(offline, made, lost, time):
+    made.keyspace("a", 1).add()
+    damaged = made.keyspace("b", 2)
+    for _ in range(3):
+        damaged.add()
+    for number in lost:
+        made.store.delete(cuts.cut_name(damaged.info.series, number))
+    assert ".json is missing" in offline.error("restore", "arc", *time, exit_code=1)
+
+
 def test_an_encrypted_archive_needs_its_key(ctl, offline, made):
     for name in ("right", "wrong"):
         Path(name).write_text((name.encode() * 7)[:32].hex())

@@ -26,6 +26,7 @@ from kvstore.cli import failure
 from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.backups.archive_rekey import rekey
 from kvstore.cli.backups.archive_reports import forget, report_ages
+from kvstore.cli.backups.archive_verify import verify_command
 from kvstore.cli.backups.backup import RATE_MIB
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
@@ -261,5 +262,6 @@ async def prune(target: Target, storage: Storage, url: str, retain: int | None) 
         raise CommandFailed("DAMAGED", message, hint="kvctl archive verify shows all damage")
 
 
+archive.add_command(verify_command)
 archive.add_command(rekey)
 archive.add_command(forget)

@@ -90,11 +90,10 @@ def archive_source(url: str, store: Store, time_ms: int | None, selection: Selec
 def _resolve(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -> list[Chain]:
     """In the order of the keyspaces' names."""
     newest = {span.keyspace.name: span for span in archive.spans()}
+    damage = archive.damage_at(time_ms)
     # A damaged series has no known name. It cannot be a keyspace that is alive in another series at the time.
-    if archive.damage and (not only or any(name not in newest or newest[name].ended for name in only)):
-        raise CommandFailed(
-            "DAMAGED", str(archive.damage[0]), hint="run kvctl archive verify; --only restores intact keyspaces"
-        )
+    if damage and (not only or any(name not in newest or newest[name].ended for name in only)):
+        raise CommandFailed("DAMAGED", damage[0], hint="run kvctl archive verify; --only restores intact keyspaces")
     for name in only:
         if name not in newest:
             hint = f"it holds {', '.join(list(newest)[:20]) or 'none yet'}"
@@ -108,15 +107,15 @@ def _resolve(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -
         if not chains:
             raise NotRestorable("the archive has no cut of an existing keyspace")
     except NotRestorable as error:
-        if archive.damage:
-            raise archive.damage[0] from None
+        if damage:
+            raise CommandFailed("DAMAGED", damage[0]) from None
         nearest = [] if time_ms is None else [format_ms(one) for one in archive.nearest_ms(time_ms, subject)]
         hints = [f"the nearest --at is {' or '.join(nearest)}"] if nearest else []
         hints += ["--only leaves out a keyspace"] if subject and not only else []
         hint = "; ".join([*hints, "kvctl archive list shows the restorable ranges"])
         raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
-    for damage in archive.damage:
-        note(f"warning: another keyspace is damaged: {str(damage)!r}")
+    for problem in damage:
+        note(f"warning: another keyspace is damaged: {problem!r}")
     if archive.unfinished and not only:
         note(f"warning: not restored: {counted(archive.unfinished, 'keyspace')} whose first base is incomplete")
     return chains
