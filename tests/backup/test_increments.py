@@ -218,6 +218,7 @@ async def test_any_node_serves_an_increment_without_a_flush():
                     return await other.read(new, old) == ({b"b": (b"1", revision, 0, 0)}, set())
 
             await cluster.until(relayed)
+            other.node = "n1"
             await other.release(old)
             for other.node in cluster.nodes:
                 with pytest.raises(Compacted):
