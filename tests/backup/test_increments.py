@@ -120,7 +120,7 @@ class Model:
                 await self.cluster.wait_ready()
             case 1 if len(routes) > 1:
                 await admin.merge(self.rng.choice(routes[:-1]).id)
-            case _:
+            case _ if key not in [one.start for one in routes]:
                 await admin.split([one.id for one in routes if one.start <= key][-1], key)
 
     async def steps(self, count):
