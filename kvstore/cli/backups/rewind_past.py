@@ -79,8 +79,8 @@ def _resolve(url: str, archive: ArchiveView, keyspace: str, time_ms: int) -> Cha
     except NoArchive:
         raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
     except NotRestorable as error:
-        if archive.damage:  # the damaged keyspace may be this one
-            raise archive.damage[0] from None
+        if damage := archive.damage_at(time_ms):  # the damaged keyspace may be this one
+            raise CommandFailed("DAMAGED", damage[0], hint="run kvctl archive verify") from None
         nearest = [format_ms(one) for one in archive.nearest_ms(time_ms, keyspace)]
         hint = f"the nearest --to is {' or '.join(nearest)}" if nearest else "kvctl archive list shows what it holds"
         raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
