@@ -12,8 +12,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, Series, check_link
@@ -25,6 +26,7 @@ from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.frames import BackupDamaged
 
 PROBLEMS_MAX = 1_000
+VOTES = 5  # cuts that help to decide which files are the foreign ones
 
 Revisions = list[tuple[Range, int]]
 """Of a whole keyspace, in key order."""
@@ -120,11 +122,18 @@ class Verification:
             if mismatch is not None:
                 raise mismatch
             return False
-        archive.id = Counter(ids.values()).most_common(1)[0][0]
+        archive.id = Counter([*ids.values(), *self._ids_of_cuts()]).most_common(1)[0][0]
         for number in ids:
             if ids[number] != archive.id:
                 self._complain(f"{cuts.cut_name(CLUSTER, number)} belongs to another archive")
         return True
+
+    def _ids_of_cuts(self) -> Iterator[str]:
+        """The archive that each of a few keyspace manifests names."""
+        names = (name for name in self._unseen if name.startswith("cuts/") and not name.startswith(f"cuts/{CLUSTER}/"))
+        for name in islice(names, VOTES):
+            with suppress(BackupDamaged, KeyMismatch):  # reported when its series is checked
+                yield cuts.decode(self._contents(name, cuts.DOCUMENT_BYTES_MAX) or b"", Cut, name).archive
 
     def _check_names(self) -> None:
         """Find foreign files, check those that belong to no cut, and note how far each series must reach."""

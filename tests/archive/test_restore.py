@@ -87,7 +87,7 @@ def test_a_whole_restore_has_the_keyspaces_limits_and_settings_of_its_time(ctl, 
     assert list(ctl.json("restore", "arc", "--at", at(1.5), "--settings")["cuts"]) == ["dropped", "k8s"]
     rows = {row["name"]: row for row in ctl.json("keyspaces")}
     assert (rows["dropped"]["quota_bytes"], rows["k8s"]["kind"], "later" in rows) == (12_345, "etcd", False)
-    assert {row["name"]: row["value"] for row in ctl.json("settings")["settings"]}["rebalance"] is False
+    assert {row["name"]: row["value"] for row in ctl.json("settings")}["rebalance"] is False
     assert list(ctl.json("restore", "arc")["cuts"]) == ["k8s", "later"]
     assert [ctl("get", "k", "--keyspace", name).stdout.strip() for name in ("k8s", "later")] == ["etcd", "later"]
 

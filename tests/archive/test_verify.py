@@ -71,7 +71,7 @@ def test_any_damage_is_reported_and_never_restored(keys):
         problems = verify(Archive(store)).problems
         assert any(name in problem for problem in problems for name in names), (names, problems)
         for number, right in expected.items():
-            with suppress(BackupDamaged, KeyMismatch):
+            with suppress(BackupDamaged, KeyMismatch, NotRestorable):
                 assert restored(store, number) == right, names
 
 

@@ -23,7 +23,7 @@ async def reset_ttls(client: Client, wanted: Iterator[tuple[Item, Lifetime]]) ->
     """`wanted` is in key order. Raises KVError."""
     cursor: bytes | None = b""
     while cursor is not None:
-        page = await client.scan_page(start=cursor, ttls=True, keys_only=True)
+        page = await client.scan_page(start=cursor, ttls=True)
         changes = []
         for found, left_ms in zip(page.items, page.ttls_ms, strict=True):
             item, (ttl_ms, lease) = next((pair for pair in wanted if pair[0].key >= found.key), (None, (0, 0)))
