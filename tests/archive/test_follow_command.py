@@ -1,0 +1,171 @@
+"""`kvctl archive follow`, `list` and `prune`, with the follower as a process and real nodes."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from kvstore.archive import merge
+from kvstore.archive.catalog import Archive, NotRestorable
+from kvstore.archive.storage import DirectoryStore
+from kvstore.testing import ThreadedCluster
+from kvstore.testing.local_cluster import FreePort
+from kvstore.transport.certificates import make_ca, make_node
+from tests.cli.conftest import Kvctl
+
+pytestmark = pytest.mark.slow
+
+SECONDS_MAX = 90
+ROOT = "root-token-for-tests"
+MAIN = """
+import sys
+from kvstore.cli.main import kvctl
+from kvstore.cli.rest import Rest
+url, closed = Rest.url, sys.argv.pop(1)
+if closed:
+    Rest.url = lambda self, _: url(self, closed)
+kvctl(prog_name="kvctl")
+"""
+
+
+@pytest.fixture
+def follow(tmp_path, monkeypatch):
+    """Starts followers on ./arc. With `closed`, every discovered node has that address."""
+    monkeypatch.chdir(tmp_path)
+
+    def start(endpoints, *options, closed=""):
+        log = stack.enter_context(Path("follower.log").open("ab"))  # noqa: SIM115
+        command = [sys.executable, "-c", MAIN, closed, "archive", "follow", "arc", "--interval", "0.3", *options]
+        process = subprocess.Popen(command, env={**os.environ, "KVCTL_ENDPOINTS": endpoints}, stderr=log)
+        stack.callback(process.wait)
+        stack.callback(process.kill)
+        return process
+
+    with ExitStack() as stack:
+        yield start
+
+
+def contents(name="default"):
+    archive = Archive(DirectoryStore(Path("arc")))
+    try:
+        rows = merge.records(archive, archive.resolve(name))
+    except NotRestorable:
+        return None
+    return {row.key.decode(): (row.record.value.decode(), bool(row.ttl_ms)) for row in rows}
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + SECONDS_MAX
+    while not condition():
+        assert time.monotonic() < deadline, Path("follower.log").read_text()
+        time.sleep(0.1)
+
+
+def listed(ctl, name="default"):
+    return [one for one in ctl.json("archive", "list", "arc")["keyspaces"] if one["name"] == name]
+
+
+def test_following_through_changes_kills_and_a_restore(follow):
+    with ThreadedCluster(1) as cluster:
+        ctl, kv = Kvctl(cluster.endpoints[0]), cluster.sync_client(timeout=30)
+        kv.put_many({"a": "1", "z": "1"})
+        kv.put("t", "1", ttl=3_600)
+        killed = follow(ctl.endpoints)
+        wait_for(lambda: contents() == {"a": ("1", False), "t": ("1", True), "z": ("1", False)})
+        killed.kill()
+
+        ctl("shards", "split", str(kv.routes()[0].id), "--at", "m")
+        ctl("ttl", "t", "--persist")
+        kv.delete("a")
+        ctl("keyspaces", "create", "k8s", "--kind", "etcd")
+        ctl("put", "pod", "1", "--keyspace", "k8s")
+        first = follow(ctl.endpoints)
+        wait_for(lambda: contents() == {"t": ("1", False), "z": ("1", False)})
+        wait_for(lambda: contents("k8s") == {"pod": ("1", False)})
+
+        second = follow(ctl.endpoints)
+        assert first.wait(SECONDS_MAX) == 4
+        assert "another follower has taken over" in Path("follower.log").read_text()
+        ctl("keyspaces", "delete", "k8s", "--yes")
+        ctl("keyspaces", "create", "k8s")
+        kv.delete_range("a", "zz")
+        wait_for(lambda: contents("k8s") == contents() == {} and listed(ctl, "k8s")[0]["ended"])
+        assert [(len(one["ranges"]), one["gaps"]) for one in listed(ctl)] == [(1, [])]
+
+        ctl("put", "r", "1", "--keyspace", "k8s")
+        ctl("backup", "b", "--only", "k8s")
+        ctl("restore", "b", "--as", "default")
+        wait_for(lambda: contents() == {"r": ("1", False)})
+        assert listed(ctl)[0]["gaps"][-1]["reason"] == "history was lost"
+        assert "history was lost" in ctl("archive", "list", "arc").stdout
+
+        second.send_signal(signal.SIGTERM)
+        assert second.wait(SECONDS_MAX) == 0
+        assert "Traceback" not in Path("follower.log").read_text()
+    ctl("archive", "verify", "arc")
+    assert ctl.json("archive", "prune", "arc")["cuts"] == 0
+    assert ctl.json("archive", "prune", "arc", "--retain", "0")["cuts"] > 0
+    assert (len(listed(ctl, "k8s")), contents()) == (1, {"r": ("1", False)})
+    ctl("archive", "verify", "arc")
+
+
+def test_a_secured_cluster_through_one_node(follow, tmp_path):
+    ca = make_ca()
+    node = make_node(ca, "node", ["127.0.0.1"], days=90)
+    files = {"tls_ca": ca.cert, "tls_cert": node.cert, "tls_key": node.key}
+    for name, data in files.items():
+        Path(name).write_bytes(data)
+    Path("root").write_text(ROOT)
+    root, reader = (("--ca-file", "tls_ca", "--token-file", name) for name in ("root", "reader"))
+    with (
+        socket.socket() as closed,
+        ThreadedCluster(3, root_tokens=(ROOT,), **{one: tmp_path / one for one in files}) as cluster,
+    ):
+        closed.bind(("127.0.0.1", 0))
+        ctl = Kvctl(cluster.address("n2"))
+        Path("reader").write_text(ctl.json("tokens", "create", "reader", "--grant", "default:read", *root)["token"])
+        assert "needs the admin role" in ctl.error("archive", "follow", "arc", *reader, exit_code=1)
+        assert "no keyspace" in ctl.error("archive", "follow", "arc", "--only", "typo", *reader, exit_code=3)
+        assert not Path("arc").exists()
+
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        first = follow(ctl.endpoints, "--only", "default", *reader, closed=address)
+        wait_for(lambda: contents() == {})
+        Path("reader").write_text(ctl.json("tokens", "rotate", "reader", "--grace", "0", *root)["token"])
+        ctl("put", "k", "1", *root)
+        wait_for(lambda: contents() == {"k": ("1", False)})
+
+        follow(ctl.endpoints, *root, closed=address)
+        assert first.wait(SECONDS_MAX) == 4
+        assert [one.name for one in Archive(DirectoryStore(Path("arc"))).cluster_at().policy.credentials] == ["reader"]
+        cluster.kill("n1")
+        cluster.sync_client(timeout=60).put("k", "2")
+        wait_for(lambda: contents() == {"k": ("2", False)})
+        assert listed(ctl)[0]["gaps"] == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "exit_code", "message"),
+    [
+        (("list", "none"), 3, "no archive"),
+        (("prune", "none"), 3, "no archive"),
+        (("follow", "none"), 1, "UNREACHABLE"),
+        (("follow", "none", "--interval", "0"), 2, "from 10ms to 1d"),
+        (("follow", "none", "--interval", "nan"), 2, "expected a duration"),
+        (("follow", "none", "--retain", "0"), 2, "at least 1s"),
+    ],
+)
+def test_errors(tmp_path, monkeypatch, arguments, exit_code, message):
+    monkeypatch.chdir(tmp_path)
+    port = FreePort.take()
+    try:
+        assert message in Kvctl(port.address)("archive", *arguments, exit_code=exit_code).stderr
+    finally:
+        port.close()
+    assert list(tmp_path.iterdir()) == []
