@@ -31,10 +31,10 @@ FORMAT = 1
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
 GRACE_MS = 60_000
-MERGED = "m"  # the first letter of an attempt at a merged base; other attempts are hexadecimal
+MERGED = "m"  # the first letter of an attempt at a merged base; an attempt at a cut is named by its pin
 NUMBERED = re.compile(r"[a-z]+/(?P<series>[0-9a-f]{16}|cluster)/(?P<number>[0-9]{12})(?:\.json)?")
 PIECE = re.compile(
-    r"pieces/(?P<series>[0-9a-f]{16})/(?P<number>[0-9]{12})-(?P<attempt>m?[0-9a-f]{16})-(?P<index>[0-9]{1,9})\.kvb"
+    r"pieces/(?P<series>[0-9a-f]{16})/(?P<number>[0-9]{12})-(?P<attempt>m?[0-9a-f]{16,32})-[0-9]{1,9}\.kvb"
 )
 IDLE = re.compile(r"idle/[0-9]{15}-[0-9a-f]+\.json")
 _HEAD = re.compile(rb'\{"checksum":"([0-9a-f]{64})",')

@@ -23,11 +23,12 @@ from kvstore.archive.catalog import Archive, NoArchive, NotRestorable
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
 from kvstore.archive.fetch import Advance, Blocking, Fetcher
+from kvstore.archive.scratch import ScratchFailed
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.archive.storage import AlreadyExists, Store, StoreError, put
 from kvstore.backup.frames import BackupDamaged
 from kvstore.base.clock import Clock
-from kvstore.base.errors import KVError
+from kvstore.base.errors import KVError, NotFound
 from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
@@ -41,7 +42,7 @@ REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
 REBASE_BYTES_MIN = 64 * MIB
 REBASE_PIECES = 20_000  # a restore holds a chain's manifests in memory
-_TEMPORARY = (KVError, StoreError, BackupDamaged, NotRestorable, OSError)
+_TEMPORARY = (KVError, StoreError, BackupDamaged, NotRestorable, ScratchFailed, OSError)
 
 T = TypeVar("T")
 
@@ -88,7 +89,8 @@ class Follower:
         self._archive = Archive(store)
         fetcher = Fetcher(cluster, store, self._blocking, bytes_per_second=options.bytes_per_second)
         refresh_ms = int(options.retain * 1_000 / 2)
-        self._shared = Shared(cluster, self._archive, fetcher, self._blocking, clock, rng, progress, refresh_ms)
+        self._shared = Shared(cluster, self._archive, fetcher, self._blocking, clock, progress, refresh_ms)
+        self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._id = rng.randbytes(8).hex()
         self._manifest: ClusterManifest | None = None  # the newest, once it is this follower's
@@ -116,6 +118,9 @@ class Follower:
         configuration = await self._configuration(survey)
         while True:
             newest, idle, heads = await self._blocking(self._read_archive)
+            known = {one.name for one in survey.keyspaces} | {head.keyspace.name for head in heads}
+            if unknown := [name for name in self._options.only if name not in known]:
+                raise NotFound(f"there is no keyspace {unknown[0]!r}, or you have no grant on it")
             labels = [document.time_ms for document in (newest, idle, *heads) if document is not None]
             self._shared.latest_ms = max([self._shared.latest_ms, *labels])
             try:
@@ -302,7 +307,7 @@ class Follower:
         manifest = cuts.sealed(
             ClusterManifest(
                 format=cuts.FORMAT,
-                archive=newest.archive if newest else self._shared.rng.randbytes(16).hex(),
+                archive=newest.archive if newest else self._rng.randbytes(16).hex(),
                 time_ms=self._shared.label(after=newest.time_ms if newest else 0),
                 number=newest.number + 1 if newest else 1,
                 previous=newest.checksum if newest else "",
@@ -353,7 +358,7 @@ class Follower:
                 or added[0] > max(base.size, REBASE_BYTES_MIN)
                 or added[1] > REBASE_PIECES
             ):
-                attempt = self._shared.rng.randbytes(8).hex()
+                attempt = self._rng.randbytes(8).hex()
                 if merged := await self._blocking(partial(retention.rebase, archive, series, attempt)):
                     logger.info("%s: merged a base at cut %d: %s keys", name, merged.number, f"{merged.records:,}")
                 writer.added_bytes = max(0, writer.added_bytes - added[0])

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, Series
 from kvstore.archive.cuts import CLUSTER, Cut
+from kvstore.archive.scratch import ScratchFailed
 from kvstore.archive.storage import AlreadyExists, Store, StoreError, put
 from kvstore.backup.frames import BackupDamaged
 
@@ -63,7 +64,7 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     attempt = Attempt(series_id, cut.number, cuts.MERGED + attempt_id)
     try:
         pieces = tuple(merge.write_base(archive, chain, attempt.new_name))
-    except (StoreError, BackupDamaged):
+    except (StoreError, BackupDamaged, ScratchFailed):
         with suppress(StoreError):
             attempt.discard(store)
         raise

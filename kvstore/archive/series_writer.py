@@ -2,14 +2,13 @@
 
 Invariant: the newest stored cut stays pinned until the next manifest is known to be stored, and also at exit.
 Invariant: once a manifest may have been stored, its pin and pieces are kept until the store has given an answer.
-Invariant: a cut that is not yet stored has a short TTL, so the pin of a killed follower soon expires.
+Invariant: the pin of a killed attempt is released by the next one, or if it left no piece, has a short TTL.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -50,7 +49,6 @@ class Shared:
     fetcher: Fetcher
     blocking: Blocking
     clock: Clock
-    rng: random.Random
     progress: Callable[[], AbstractContextManager[Advance]]  # of a base
     refresh_ms: int  # even an idle keyspace gets a cut this often, so that its old files can be pruned
     grace_ms: int = 0
@@ -86,6 +84,7 @@ class SeriesWriter:
         self.added_bytes = self.added_pieces = 0  # by this process, since the last base
         self._number = 0  # of the next manifest; 0 until the series has been read
         self._lost = False  # whether the next base follows a gap
+        self._contested = True  # whether another attempt may have been made at the next manifest
         self._head_taken: float | None = None
         self._draft: _Draft | None = None
         self._renew_at: dict[str, float] = {}  # by snapshot token
@@ -123,7 +122,7 @@ class SeriesWriter:
         time_ms = self._shared.label(after=self._known_ms())
         self._lost |= reason != DELETED or time_ms - self._known_ms() > self._shared.grace_ms
         end = self._manifest(kind="end", base=self.head.base, time_ms=time_ms, reason=reason)
-        self._draft = _Draft(end, self._attempt())
+        self._draft = _Draft(end, Attempt(self.keyspace.series, self._number, ""))
         await self._publish(self._draft)
         return True
 
@@ -162,7 +161,7 @@ class SeriesWriter:
                     before = await shared.blocking(partial(shared.archive.cut, series.id, head.number - 1))
                     await self._release(before.snapshot)
         shared.latest_ms = max(shared.latest_ms, self._known_ms())
-        self._number = series.last + 1
+        self._number, self._contested = series.last + 1, True
 
     async def _require_head(self) -> None:
         series = await self._shared.blocking(partial(self._shared.archive.series, self.keyspace.series))
@@ -199,7 +198,7 @@ class SeriesWriter:
         snapshot = await shared.cluster.take(keyspace.name, NEW_PIN_TTL_MS)
         taken, time_ms = self._loop.time(), shared.label(after=self._known_ms())
         self._renew_at[snapshot] = begun + NEW_PIN_TTL_MS / 1_000 / RENEWALS_PER_TTL
-        attempt = self._attempt()
+        attempt = Attempt(keyspace.series, self._number, SnapshotToken.decode(snapshot).pin.hex())
         try:
             new = SnapshotToken.decode(snapshot, bytes.fromhex(keyspace.series))  # the name may have been reused
             requests = list(requests_for(keyspace, new, SnapshotToken.decode(parent.snapshot) if parent else None))
@@ -229,9 +228,6 @@ class SeriesWriter:
         if self._head_taken is not None:
             return int((self._loop.time() - self._head_taken) * 1_000)
         return max(0, self._shared.clock.wall_ms() - self.head.time_ms) if self.head else 0
-
-    def _attempt(self) -> Attempt:
-        return Attempt(self.keyspace.series, self._number, self._shared.rng.randbytes(8).hex())
 
     def _manifest(self, **fields: Any) -> Cut:
         cut = Cut(
@@ -276,9 +272,26 @@ class SeriesWriter:
         )
         if old is not None:
             await self._release(old.snapshot)
+        if self._contested and cut.snapshot:
+            await self._release_attempts(cut)
+
+    async def _release_attempts(self, cut: Cut) -> None:
+        """Release the pins of other attempts at this manifest. That is safe only now that none of them can succeed."""
+        own, store = SnapshotToken.decode(cut.snapshot), self._shared.archive.store
+        with suppress(StoreError):
+            names = await self._shared.blocking(partial(store.list, f"pieces/{cut.keyspace.series}/{cut.number:012}-"))
+            for attempt in sorted({match["attempt"] for match in map(cuts.PIECE.fullmatch, names) if match}):
+                if (
+                    len(attempt) == 2 * len(own.pin)
+                    and attempt != own.pin.hex()
+                    and not attempt.startswith(cuts.MERGED)
+                ):
+                    await self._release(own._replace(pin=bytes.fromhex(attempt)).encode())
+        self._contested = False
 
     async def _discard(self, snapshot: str, attempt: Attempt) -> None:
         """Best effort: the pin expires, and pruning removes the pieces."""
+        self._contested = True
         with suppress(TimeoutError, StoreError):
             async with asyncio.timeout(CLEANUP_SECONDS):
                 await self._release(snapshot)

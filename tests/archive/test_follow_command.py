@@ -81,7 +81,7 @@ def test_following_through_changes_kills_and_a_restore(follow):
         killed.kill()
 
         ctl("shards", "split", str(kv.routes()[0].id), "--at", "m")
-        ctl("ttl", "t", "--persist")
+        ctl("ttl", "t", "--remove")
         kv.delete("a")
         ctl("keyspaces", "create", "k8s", "--kind", "etcd")
         ctl("put", "pod", "1", "--keyspace", "k8s")
@@ -137,7 +137,7 @@ def test_a_secured_cluster_through_one_node(follow, tmp_path):
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         first = follow(ctl.endpoints, "--only", "default", *reader, closed=address)
         wait_for(lambda: contents() == {})
-        Path("reader").write_text(ctl.json("tokens", "rotate", "reader", "--grace", "0", *root)["token"])
+        Path("reader").write_text(ctl.json("tokens", "rotate", "reader", *root)["token"])
         ctl("put", "k", "1", *root)
         wait_for(lambda: contents() == {"k": ("1", False)})
 

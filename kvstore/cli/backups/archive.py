@@ -18,7 +18,7 @@ from kvstore.archive.catalog import Archive, NotRestorable, Span
 from kvstore.archive.fetch import Advance
 from kvstore.archive.follower import Follower, NotAnArchive, Options, Superseded
 from kvstore.base.clock import SystemClock
-from kvstore.base.errors import Forbidden, KVError
+from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
@@ -28,7 +28,7 @@ from kvstore.cli.backups.archive_rekey import rekey
 from kvstore.cli.backups.archive_reports import forget, report_ages
 from kvstore.cli.backups.archive_verify import verify_command
 from kvstore.cli.backups.backup import RATE_MIB
-from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
+from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.failure import CommandFailed
@@ -92,7 +92,7 @@ async def follow(
     warn_of_ignored_keyspace(target, only)
     options = Options(interval=interval, retain=retain, only=tuple(dict.fromkeys(only)), bytes_per_second=rate * MIB)
     stopped, tasks = asyncio.Event(), Tasks()
-    with suppress(NotImplementedError):  # Windows
+    with suppress(NotImplementedError, RuntimeError, ValueError):  # Windows, or not the main thread
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     with _log_lines():
@@ -120,7 +120,6 @@ async def _follow(target: Target, storage: Storage, url: str, options: Options) 
             progress=_BaseProgress().shown,
         )
         try:
-            await BackupScope(rest, options.only).keyspaces()  # refuses a misspelled --only
             await follower.start()
             logger.info("following every %g s into %s", options.interval, url)
             tasks.spawn(report_ages(target, url, options.interval, follower.ages))
@@ -134,6 +133,8 @@ async def _follow(target: Target, storage: Storage, url: str, options: Options) 
             failed = error.__cause__ if isinstance(error.__cause__, CommandFailed) else failure.from_error(error)
             if isinstance(error, Forbidden):
                 failed.hint = "archiving all keyspaces needs the admin role; with a read grant, use --only KEYSPACE"
+            elif isinstance(error, NotFound):
+                failed.hint = "kvctl keyspaces lists those that you may see"
             raise failed from None
         finally:
             await tasks.close()
