@@ -119,7 +119,7 @@ def _is_obsolete(archive: Archive, end: Cut, cutoff_ms: int) -> bool:
         span.keyspace.name == end.keyspace.name
         and span.keyspace.series != end.keyspace.series
         and span.from_ms <= cutoff_ms
-        and span.to_ms > end.time_ms
+        and span.to_ms >= end.time_ms
         for span in archive.spans()
     )
 

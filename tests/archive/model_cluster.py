@@ -173,7 +173,7 @@ class World:
         return Archive(self.store)
 
     def wall_ms(self):
-        return NOW_MS + self.skew_ms + int(asyncio.get_running_loop().time() * 1_000)
+        return NOW_MS + self.skew_ms + round(asyncio.get_running_loop().time() * 1_000)
 
     def follower(self, **options):
         async def blocking(call):
