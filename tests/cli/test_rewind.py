@@ -328,3 +328,18 @@ def test_a_terminal_is_asked_after_the_preview(keyspace, cluster):
             terminal.press(keys)
             assert terminal.end() == exit_code, terminal.text
         assert space.kv.get("a/1") == value
+
+
+def test_a_keyspace_that_is_recreated_after_the_preview_is_not_written(keyspace, monkeypatch):
+    space = keyspace()
+    space.kv.put("a/1", "1")
+    to = moment()
+    space.kv.delete("a/1")
+
+    def recreate():
+        space.ctl("keyspaces", "delete", space.name, "--yes")
+        space.ctl("keyspaces", "create", space.name)
+
+    before_writing(monkeypatch, recreate)
+    assert space.rewind(to, "--yes", exit_code=None).exit_code in (1, 5)
+    assert space.ctl("count", "--keyspace", space.name).stdout == "0\n"
