@@ -200,6 +200,29 @@ async def test_overload_names_the_heaviest_keyspace(look: Looker, serve: Sites) 
     await page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
 
 
+async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
+    def archive(location, *ages, has_cut=True):
+        cuts = [{"name": f"k{at}", "has_cut": has_cut, "age_seconds": age} for at, age in enumerate(ages)]
+        return {"location": location, "interval_seconds": 30, "age_limit_seconds": 300, "keyspaces": cuts}
+
+    site: Site = await serve(nodes=3, shards=2)
+    site.admin.archives.rows = [
+        archive("s3://backups/kvstore", 12, 3),
+        archive("/<b>old</b>", 7_200, 301, 5),
+        archive("/new", 4, has_cut=False),
+        archive("/deleted-keyspaces"),
+    ]
+    page = await look.open(site.url)
+    await says(page, "#archives", "current")
+    assert await page.locator("#archives p").all_text_contents() == [
+        "current Archive s3://backups/kvstore: the newest cut of k0 is 12s old, the oldest of 2 keyspaces.",
+        "behind Archive /<b>old</b>: the newest cut of k0 is 2h old; 2 keyspaces are behind.",
+        "starting Archive /new: k0 has had no cut for 4s.",
+    ]
+    site.admin.archives.rows = []
+    await page.wait_for_function("() => !document.querySelector('#archives p')")
+
+
 async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> None:
     assert BEAT_SECONDS + GATHER_SECONDS_MAX + MAP_SECONDS <= SHOWN_SECONDS
 
