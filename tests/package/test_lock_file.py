@@ -11,7 +11,8 @@ ROOT = Path(__file__).parents[2]
 
 def declared():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return [Requirement(one) for one in (*project["dependencies"], *project["optional-dependencies"]["etcd"])]
+    extras = project["optional-dependencies"]
+    return [Requirement(one) for one in (*project["dependencies"], *extras["etcd"], *extras["s3"])]
 
 
 def test_every_dependency_is_locked_within_its_range():
