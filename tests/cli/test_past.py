@@ -35,8 +35,8 @@ class Mistake:
     """A keyspace whose users were deleted after the time `before`."""
 
     def __init__(self, nodes, kind="standard"):
-        self.name, self.address = f"past{next(NUMBERS)}", nodes.endpoints[1]
-        self.kvctl, self.start = Kvctl(self.address), now()
+        self.name, self.url = f"past{next(NUMBERS)}", nodes.endpoints[1]
+        self.kvctl, self.start = Kvctl(self.url), now()
         self.kvctl("keyspaces", "create", self.name, "--kind", kind)
         self.kv = nodes.sync_client(keyspace=self.name, timeout=30)
         self.kv.put_many({**USERS, "other": "1"})
@@ -58,7 +58,7 @@ class Mistake:
 
     def get(self, resource, query):
         try:
-            with urlopen(f"http://{self.address}/v1/{resource}/{self.name}?{query}") as response:
+            with urlopen(f"{self.url}/v1/{resource}/{self.name}?{query}") as response:
                 return json.load(response)
         except HTTPError as error:
             with error:
@@ -100,7 +100,7 @@ def test_the_listed_time_of_a_mistake_shows_the_keys_before_it(any_kind):
     assert ["ttl_ms" in records[at] for at in (0, 2)] == [True, False]
 
 
-async def test_clients_page_through_a_split_and_know_lifetimes(nodes, mistake):
+def test_a_scan_pages_through_a_split_and_knows_lifetimes(mistake):
     pages = mistake.kv.scan_at(mistake.before, prefix="user/", page_keys=2)
     items = [next(pages)]
     mistake.split("user/f")
@@ -111,6 +111,9 @@ async def test_clients_page_through_a_split_and_know_lifetimes(nodes, mistake):
     assert [(item.ttl, item.lease) for item in mistake.kv.scan_at(mistake.before, prefix="user/a")] == [
         (0.001, mistake.lease)
     ]
+
+
+async def test_the_asynchronous_client(nodes, mistake):
     async with nodes.client(keyspace=mistake.name, timeout=30) as kv:
         last = [item async for item in kv.scan_at(mistake.before, reverse=True, limit=2, keys_only=True)]
         assert [(item.key, item.value) for item in last] == [(b"user/h", b""), (b"user/g", b"")]
