@@ -1,0 +1,65 @@
+"""An archive of format 1, written by a follower from a real node. Every later version must read it."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvstore.archive import cuts, merge
+from kvstore.archive.catalog import Archive
+from kvstore.archive.storage import DirectoryStore
+from kvstore.testing import ThreadedCluster
+from tests.cli.conftest import Kvctl
+
+GOLDEN = Path(__file__).parent / "golden"
+DEFAULT = "577ab1bdf0aa9dda"
+OFFLINE = Kvctl("127.0.0.1:1")
+
+
+@pytest.mark.parametrize(
+    ("number", "expected", "leases"),
+    [
+        (1, {b"a": (b"1", ""), b"t": (b"1", "ttl"), b"z": (b"1", "")}, []),
+        (2, {b"l": (b"1", "lease"), b"t": (b"1", "ttl"), b"z": (b"1", "")}, [3_600_000]),
+        (3, {b"l": (b"1", "lease"), b"t": (b"1", ""), b"z": (b"2", "ttl")}, [3_600_000]),
+    ],
+)
+def test_its_cuts(number, expected, leases):
+    archive = Archive(DirectoryStore(GOLDEN))
+    unmerged = [archive.cut(DEFAULT, one) for one in range(1, number + 1)]
+    for chain in (archive.resolve("default", unmerged[-1].time_ms), unmerged):
+        rows = merge.records(archive, chain)
+        found = {row.key: (row.record.value, "ttl" if row.ttl_ms else "lease" if row.lease else "") for row in rows}
+        assert (found, [grant.ttl_ms for grant in merge.leases(archive, chain)]) == (expected, leases)
+
+
+def test_manifests_are_still_written_the_same_way():
+    kinds = {"cuts/cluster": cuts.ClusterManifest, "idle": cuts.IdleRecord}
+    names = [name for name in DirectoryStore(GOLDEN).list() if name.endswith(".json")]
+    assert len(names) == 10
+    for name in names:
+        data = (GOLDEN / name).read_bytes()
+        document = cuts.decode(data, kinds.get(name.rpartition("/")[0], cuts.Cut), name)
+        assert cuts.encode(cuts.sealed(document)) == data
+
+
+def test_its_listing():
+    default, gone, k8s = OFFLINE.json("archive", "list", str(GOLDEN))["keyspaces"]
+    assert default["ranges"] == [{"from": "2026-12-26T08:42:30.329Z", "to": "2026-12-26T08:42:32.417Z", "cuts": 3}]
+    assert (gone["name"], gone["ended"]) == ("gone", "the keyspace was deleted")
+    assert k8s["gaps"] == [
+        {"from": "2026-12-26T08:42:30.676Z", "to": "2026-12-26T08:42:31.172Z", "reason": "history was lost"}
+    ]
+
+
+@pytest.mark.slow
+def test_it_is_verified_and_restored(tmp_path):
+    copy = str(shutil.copytree(GOLDEN, tmp_path / "archive"))
+    OFFLINE("archive", "verify", copy)
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        ctl("restore", copy)
+        assert [item.key for item in cluster.sync_client().scan()] == [b"l", b"t", b"z"]
+        assert ctl.json("get", "pod", "--keyspace", "k8s")["value"] == "2"
+        rows = [(row["name"], row["kind"], row["quota_bytes"]) for row in ctl.json("keyspaces")]
+        assert rows == [("default", "standard", 0), ("k8s", "etcd", 1 << 30)]
