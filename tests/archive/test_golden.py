@@ -52,6 +52,15 @@ def test_its_listing():
     ]
 
 
+@pytest.mark.parametrize("lost", ["5e44b419a5abe143/000000000001", f"{DEFAULT}/000000000003"])
+def test_a_listing_shows_the_rest_and_reports_damage(tmp_path, lost):
+    copy = shutil.copytree(GOLDEN, tmp_path / "archive")
+    (copy / f"cuts/{lost}.json").unlink()
+    result = OFFLINE("archive", "list", str(copy), exit_code=1)
+    assert "k8s" in result.stdout
+    assert f"{lost}.json is missing" in result.stderr
+
+
 @pytest.mark.slow
 def test_it_is_verified_and_restored(tmp_path):
     copy = str(shutil.copytree(GOLDEN, tmp_path / "archive"))

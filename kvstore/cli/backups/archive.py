@@ -17,6 +17,7 @@ from kvstore.archive import retention
 from kvstore.archive.catalog import Archive, NotRestorable, Span
 from kvstore.archive.fetch import Advance
 from kvstore.archive.follower import Follower, NotAnArchive, Options, Superseded
+from kvstore.archive.view import ArchiveView
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB
@@ -198,11 +199,18 @@ async def list_command(target: Target, storage: Storage, url: str) -> None:
 
     This reads only a few manifests; `kvctl archive verify` checks every file.
     """
+    view = ArchiveView(storage.open(url))
     with _existing(url):
-        spans = await in_daemon_thread(Archive(storage.open(url)).spans)
+        spans = await in_daemon_thread(view.spans)
     if target.json:
         print_json({"keyspaces": _keyspaces_json(spans)})
-        return
+    else:
+        _print_spans(spans)
+    if damage := view.damage_at(0) + [span.gap.reason for span in spans if span.gap and span.gap.to_ms is None]:
+        raise CommandFailed("DAMAGED", damage[0], hint="kvctl archive verify shows all damage")
+
+
+def _print_spans(spans: list[Span]) -> None:
     several = len({span.keyspace.cluster for span in spans}) > 1
     rows = []
     for span in spans:
