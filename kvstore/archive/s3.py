@@ -138,8 +138,13 @@ class S3Store:
             paginator = self.client.get_paginator("list_multipart_uploads")
             for page in paginator.paginate(Bucket=self.bucket, Prefix=self.prefix):
                 for one in page.get("Uploads", ()):
-                    if "Initiated" in one and time.time() - one["Initiated"].timestamp() >= older_than_seconds:
-                        self.client.abort_multipart_upload(Bucket=self.bucket, Key=one["Key"], UploadId=one["UploadId"])
+                    upload: dict[str, Any] = {"Bucket": self.bucket, "Key": one["Key"], "UploadId": one["UploadId"]}
+                    begun = one.get("Initiated")
+                    if begun is None:  # some servers date only the parts
+                        parts = self.client.list_parts(**upload).get("Parts", ())
+                        begun = max((part["LastModified"] for part in parts), default=None)
+                    if begun is not None and time.time() - begun.timestamp() >= older_than_seconds:
+                        self.client.abort_multipart_upload(**upload)
                         count += 1
         return count
 

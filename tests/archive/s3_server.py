@@ -1,0 +1,100 @@
+"""A real S3 server on loopback: SeaweedFS. Import the fixtures `s3_server` and `s3_url`, and mark the tests slow.
+
+The endpoint and static credentials are always explicit, so no library looks for them elsewhere.
+"""
+
+import json
+import os
+import secrets
+import shutil
+import subprocess
+from contextlib import closing, suppress
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+
+from kvstore.system.child_process import tie_to_parent
+from kvstore.testing.polling import eventually
+from kvstore.testing.ports import free_port
+
+ACCESS_KEY, SECRET_KEY, BUCKET = "tester", "not-a-real-secret", "archives"
+
+
+def aws_environment(endpoint):
+    return {
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "no_proxy": "127.0.0.1",
+    }
+
+
+def use_endpoint(monkeypatch, endpoint):
+    """Replace the developer's own AWS settings, in this process and its children."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in aws_environment(endpoint).items():
+        monkeypatch.setenv(name, value)
+
+
+def _command(weed, folder, port):
+    identity = {"name": "tester", "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}]}))
+    others = ("master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc")
+    return [
+        *(weed, "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"),
+        *("-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=100", "-volume.minFreeSpace=0"),
+        *("-s3", f"-s3.port={port}", f"-s3.config={folder}/s3.json", "-s3.port.iceberg=0"),
+        *("-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"),
+        *(f"-{name}={free_port()}" for name in (*others, "s3.port.grpc")),
+    ]
+
+
+def _accepts_writes(client, process, log):
+    assert process.poll() is None, log.read_text()
+    with suppress(BotoCoreError, ClientError):
+        client.create_bucket(Bucket=BUCKET)
+    with suppress(BotoCoreError, ClientError):
+        return client.put_object(Bucket=BUCKET, Key="ready", Body=b"ready")
+    return False
+
+
+@pytest.fixture(scope="module")
+def s3_server(tmp_path_factory):
+    """The endpoint's URL."""
+    weed = shutil.which("weed") or pytest.skip("needs SeaweedFS: weed is not on PATH")
+    folder, port = tmp_path_factory.mktemp("seaweedfs"), free_port()
+    endpoint, log = f"http://127.0.0.1:{port}", folder / "log"
+    with log.open("wb") as output:
+        process = subprocess.Popen(
+            _command(weed, folder, port),
+            cwd=folder,
+            env={"HOME": str(folder)},
+            stdout=output,
+            stderr=output,
+            preexec_fn=tie_to_parent(),
+        )
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            use_endpoint(patch, endpoint)
+            config = Config(retries={"total_max_attempts": 1})
+            with closing(boto3.Session().client("s3", endpoint_url=endpoint, config=config)) as client:
+                eventually(lambda: _accepts_writes(client, process, log), seconds=120, what="SeaweedFS accepts writes")
+        yield endpoint
+    finally:
+        process.kill()
+        process.wait()
+        shutil.rmtree(folder)
+
+
+@pytest.fixture
+def s3_url(s3_server, monkeypatch):
+    """An empty s3://bucket/prefix. The environment has the endpoint and the credentials."""
+    use_endpoint(monkeypatch, s3_server)
+    return f"s3://{BUCKET}/{secrets.token_hex(8)}"

@@ -1,0 +1,106 @@
+"""An encrypted archive through kvctl, from the first cut to a restore after a change of keys."""
+
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvstore.archive.catalog import Archive, NotRestorable
+from kvstore.archive.location import open_store
+from kvstore.archive.storage import EncryptedStore, put
+from kvstore.backup.encryption import MAGIC, Keys
+from kvstore.cli.backups import archive_rekey
+from kvstore.testing.local_cluster import ThreadedCluster
+from kvstore.testing.polling import eventually
+from tests.archive.s3_server import s3_server, s3_url  # noqa: F401
+from tests.backup.programs import MAIN
+from tests.cli.conftest import Kvctl
+
+OLD, NEW = b"o" * 32, b"n" * 32
+
+
+@pytest.fixture(autouse=True)
+def key_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, keys in {"old": [OLD], "new": [NEW], "both": [NEW, OLD]}.items():
+        Path(name).write_text("\n".join(one.hex() for one in keys))
+
+
+def key(file):
+    return ("--encryption-key-file", file) if file else ()
+
+
+@contextmanager
+def follower(ctl, url, file):
+    """Yields a function that waits until the newest chain has a piece with that many records. Ends with a kill."""
+    archive = Archive(EncryptedStore(open_store(url), Keys.load(file)))
+    command = ["--endpoints", ctl.endpoints, "archive", "follow", url, "--interval", "1", *key(file)]
+
+    def has_piece(records):
+        assert process.poll() is None, Path("log").read_text()
+        try:
+            return any(piece.records == records for cut in archive.resolve("default") for piece in cut.pieces)
+        except NotRestorable:
+            return False
+
+    with open("log", "wb") as log, subprocess.Popen([sys.executable, "-c", MAIN, *command], stderr=log) as process:
+        try:
+            yield lambda records: eventually(lambda: has_piece(records), what=f"a piece has {records} records")
+        finally:
+            process.kill()
+
+
+def stored(url):
+    store = open_store(url)
+    return {name: b"".join(store.read(name)) for name in store.list()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["directory", "s3"])
+def test_follow_rotate_and_restore(place, request):
+    url = request.getfixturevalue("s3_url") if place == "s3" else "archive"
+    with ThreadedCluster(1) as cluster, cluster.sync_client(timeout=30) as kv:
+        ctl = Kvctl(cluster.endpoints[0])
+        kv.put_many({f"secret-{number}": "secret" for number in range(5)})
+        with follower(ctl, url, "old") as wait_for_piece:
+            wait_for_piece(5)
+            kv.put_many({"secret-0": "changed", "secret-5": "added"})
+            wait_for_piece(2)
+        before = stored(url)
+        assert all(data.startswith(MAGIC) and b"secret" not in name.encode() + data for name, data in before.items())
+        for file, code in (("", "KEY_MISSING"), ("new", "WRONG_KEY")):
+            for command in (*(("archive", one) for one in ("follow", "list", "verify", "prune")), ("restore",)):
+                assert code in ctl(*command, url, *key(file), exit_code=1).stderr, command
+        assert stored(url) == before
+
+        with follower(ctl, url, "both") as wait_for_piece:
+            kv.put_many({f"secret-{number}": "rotated" for number in (1, 2, 3)})
+            wait_for_piece(3)
+            ctl("archive", "verify", url, *key("new"), exit_code=1)
+            assert ctl.json("archive", "rekey", url, *key("both"))["changed"] > 0
+            kv.delete("secret-4")
+            wait_for_piece(1)
+        assert "default" in ctl("archive", "list", url, *key("new")).stdout
+        verified = ctl.json("archive", "verify", url, *key("new"))
+        assert (verified["sound"], verified["gaps"]) == (True, 0)
+        ctl("restore", url, "--only", "default", "--as", "copy", *key("new"))
+        assert ctl("export", "-", "--keyspace", "copy").stdout == ctl("export", "-").stdout
+
+
+def test_rekey_fails_while_any_file_needs_another_key(monkeypatch):
+    ctl, backend, convert = Kvctl("127.0.0.1:1"), open_store("archive"), archive_rekey.rekey_file
+    assert "no archive" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
+    put(EncryptedStore(backend, Keys([b"x" * 32])), "a", b"1")
+    put(EncryptedStore(backend, Keys([OLD])), "b", b"2")
+    assert "WRONG_KEY: 1 file of 2" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
+    assert list(EncryptedStore(backend, Keys([NEW])).read("b")) == [b"2"]
+
+    def beside_an_old_follower(*arguments):
+        put(EncryptedStore(backend, Keys([OLD])), "c", b"3")
+        return convert(*arguments)
+
+    backend.delete("a")
+    monkeypatch.setattr(archive_rekey, "rekey_file", beside_an_old_follower)
+    assert "restart the follower" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)

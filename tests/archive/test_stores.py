@@ -1,0 +1,343 @@
+"""One contract for every store, then what is particular to directories, buckets and encryption."""
+
+import errno
+import io
+import os
+import random
+import socket
+import stat
+import sys
+import threading
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+from botocore.response import StreamingBody
+
+from kvstore.archive import s3, storage
+from kvstore.archive.location import open_store
+from kvstore.archive.rekey import rekey_file
+from kvstore.archive.storage import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, put
+from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
+from kvstore.base.limits import MIB
+from tests.archive.s3_server import s3_server, s3_url, use_endpoint  # noqa: F401
+
+OLD, NEW = b"o" * 32, b"n" * 32
+LARGE = random.Random(1).randbytes(s3.PART_BYTES + 1_000)
+SIZES = pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
+
+
+@pytest.fixture(params=["memory", "directory", pytest.param("s3", marks=pytest.mark.slow)])
+def backend(request, tmp_path):
+    if request.param == "s3":
+        return request.getfixturevalue("bucket")
+    return MemoryStore() if request.param == "memory" else open_store(str(tmp_path / "new" / "archive"))
+
+
+@pytest.fixture
+def bucket(request):
+    return open_store(request.getfixturevalue("s3_url"))
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def store(request, backend):
+    return backend if request.param == "plain" else EncryptedStore(backend, Keys([OLD]))
+
+
+def get(store, name):
+    return b"".join(store.read(name))
+
+
+def create(store, name, data):
+    with store.upload(name) as upload:
+        for at in range(0, len(data), MIB):
+            upload.write(data[at : at + MIB])
+        upload.commit()
+
+
+# -- the contract
+
+
+@pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=["empty", "small", "large"])
+def test_a_file_appears_at_its_commit_and_is_never_replaced(store, data):
+    with store.upload("a/b") as slower:
+        slower.write(data + b"!")
+        assert store.list() == []
+        create(store, "a/b", data)
+        with pytest.raises(AlreadyExists):
+            slower.commit()
+    assert get(store, "a/b") == data
+    assert store.list() == ["a/b"]
+    assert store.clean(0) == 0
+
+
+@SIZES
+def test_an_upload_without_a_commit_leaves_nothing(store, data):
+    with store.upload("a") as upload:
+        upload.write(data)
+    with pytest.raises(FileNotFoundError):
+        get(store, "a")
+    assert (store.list(), store.clean(0)) == ([], 0)
+
+
+def test_exactly_one_of_racing_writers_wins(store):
+    barrier = threading.Barrier(4)
+
+    def race(number):
+        with store.upload("next") as upload:
+            upload.write(b"%d" % number)
+            barrier.wait()
+            try:
+                upload.commit()
+            except AlreadyExists:
+                return []
+        return [b"%d" % number]
+
+    with ThreadPoolExecutor(4) as pool:
+        winners = [data for won in pool.map(race, range(4)) for data in won]
+    assert winners == [get(store, "next")]
+
+
+def test_list_takes_any_prefix_and_delete_is_idempotent(store):
+    names = ["a-1", "a/1", "a/b/2", "ab/é +%41", "b"]
+    for name in reversed(names):
+        create(store, name, name.encode())
+    for prefix in ("", "a", "a/", "a/b", "a/b/2", "ab/é", "c", "b/"):
+        assert store.list(prefix) == [name for name in names if name.startswith(prefix)]
+    store.delete("a/1")
+    store.delete("a/1")
+    assert [get(store, name).decode() for name in store.list()] == [name for name in names if name != "a/1"]
+
+
+def test_put_can_be_repeated_only_with_the_same_contents(store):
+    put(store, "a", b"1")
+    put(store, "a", b"1")
+    with pytest.raises(AlreadyExists):
+        put(store, "a", b"2")
+
+
+def test_names_cannot_leave_the_store(store):
+    for name in ("", "../a", "/a", "a//b", "a/", "a/../b", ".uploads/a", "a\\b", "a\0", "a\n"):
+        for call in (store.upload, store.delete, lambda name: get(store, name)):
+            with pytest.raises(StoreError, match="not a valid name"):
+                call(name)
+
+
+# -- encryption
+
+
+def test_a_file_needs_its_own_name_and_key(backend):
+    encrypted = EncryptedStore(backend, Keys([OLD]))
+    put(encrypted, "a", b"a secret")
+    put(backend, "moved", get(backend, "a"))
+    put(backend, "plain", b"no secret")
+    assert b"secret" not in get(backend, "a")
+    assert get(EncryptedStore(backend, None), "plain") == b"no secret"
+    for keys, name, error in [
+        (None, "a", KeyMissing),
+        (Keys([NEW]), "a", WrongKey),
+        (Keys([OLD]), "moved", Tampered),
+        (Keys([OLD]), "plain", NotEncrypted),
+    ]:
+        with pytest.raises(error, match=name):
+            get(EncryptedStore(backend, keys), name)
+
+
+@SIZES
+def test_after_rekey_the_old_key_is_not_needed(backend, data):
+    create(EncryptedStore(backend, Keys([OLD])), "a", data)
+    assert [rekey_file(backend, name, Keys([NEW, OLD])) for name in ("a", "a", "gone")] == [True, False, False]
+    assert get(EncryptedStore(backend, Keys([NEW])), "a") == data
+    with pytest.raises(WrongKey):
+        get(EncryptedStore(backend, Keys([OLD])), "a")
+
+
+def test_rekey_neither_accepts_a_forged_file_nor_revives_a_pruned_one(backend):
+    put(EncryptedStore(backend, Keys([OLD])), "a", b"1")
+    for name, data, error in (("moved", get(backend, "a"), Tampered), ("plain", b"1", NotEncrypted)):
+        put(backend, name, data)
+        with pytest.raises(error):
+            rekey_file(backend, name, Keys([NEW, OLD]))
+        assert get(backend, name) == data
+    with backend.replace("a") as upload:
+        upload.write(b"2")
+        backend.delete("a")
+        with pytest.raises(FileNotFoundError):
+            upload.commit()
+    assert backend.list() == ["moved", "plain"]
+
+
+# -- directories
+
+
+def test_files_are_private_and_synced_before_they_are_named(tmp_path, monkeypatch):
+    events, link = [], os.link
+    monkeypatch.setattr(storage, "sync_file", lambda descriptor: events.append(os.fstat(descriptor).st_size))
+    monkeypatch.setattr(storage, "sync_folder", events.append)
+    monkeypatch.setattr(os, "link", lambda *paths: (events.append("link"), link(*paths)))
+    root = tmp_path / "archive"
+    put(DirectoryStore(root), "a/b", b"123")
+    assert events == [root, tmp_path, 3, root, "link", root / "a"]
+    assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")} == {0o600, 0o700}
+
+
+def test_clean_removes_only_old_unfinished_files(tmp_path):
+    store = DirectoryStore(tmp_path)
+    put(store, "done", b"1")
+    with store.upload("killed"):
+        for path in tmp_path.rglob("*"):
+            os.utime(path, (0, 0))
+        with store.upload("running") as running:
+            assert store.clean() == 1
+            running.commit()
+    assert store.list() == ["done", "running"]
+
+
+@pytest.mark.parametrize(("number", "message"), [(errno.ENOSPC, "No space"), (errno.EPERM, "hard links")])
+def test_a_disk_error_is_a_store_error(tmp_path, monkeypatch, number, message):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "link", fail)
+    with pytest.raises(StoreError, match=message):
+        put(DirectoryStore(tmp_path), "a", b"1")
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
+
+
+@pytest.mark.parametrize("url", ["", "gs://bucket/a", "https://example.com/a", "s3:/bucket", "s3://", "s3:///a"])
+def test_a_mistyped_url_is_not_taken_for_a_directory(url):
+    with pytest.raises(StoreError, match="s3://BUCKET/PREFIX"):
+        open_store(url)
+
+
+# -- buckets
+
+
+def test_s3_without_the_extra_says_what_to_install(monkeypatch):
+    monkeypatch.delitem(sys.modules, "kvstore.archive.s3")
+    monkeypatch.setitem(sys.modules, "boto3", None)
+    with pytest.raises(StoreError, match=r"kvstore\[s3\]"):
+        open_store("s3://bucket")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("operation", "data"), [("PutObject", b"1"), ("CompleteMultipartUpload", LARGE)], ids=len)
+def test_a_server_that_ignores_the_condition_is_refused(bucket, operation, data):
+    def ignore(params, **_):
+        del params["IfNoneMatch"]
+
+    bucket.client.meta.events.register(f"provide-client-params.s3.{operation}", ignore)
+    with pytest.raises(StoreError, match="does not honour If-None-Match"):
+        create(bucket, "a", data)
+    assert bucket.list() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("operation", "data"), [("PutObject", b"1"), ("CompleteMultipartUpload", LARGE)], ids=len)
+def test_a_retry_after_a_lost_response_is_not_a_conflict(bucket, operation, data):
+    statuses = []
+
+    def lose_first(response, attempts, **_):
+        statuses.append(response[0].status_code)
+        return 0 if attempts == 1 else None
+
+    bucket.probe(multipart=data is LARGE)
+    bucket.client.meta.events.register_first(f"needs-retry.s3.{operation}", lose_first)
+    create(bucket, "a", data)
+    assert len(statuses) == 2 and statuses[0] == 200
+    assert get(bucket, "a") == data
+
+
+@pytest.mark.slow
+def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket):
+    data, limit = LARGE[:1_000], 150
+
+    def cut_short(parsed, **_):
+        parsed["Body"] = StreamingBody(io.BytesIO(parsed["Body"].read()[:limit]), parsed["ContentLength"])
+
+    create(bucket, "a", data)
+    bucket.client.meta.events.register("after-call.s3.GetObject", cut_short)
+    assert get(bucket, "a") == data
+    limit = 0
+    with pytest.raises(StoreError):
+        get(bucket, "a")
+
+
+@pytest.mark.slow
+def test_a_large_object_passes_through_bounded_memory(bucket):
+    store, block = EncryptedStore(bucket, Keys([OLD])), LARGE[:MIB]
+    tracemalloc.start()
+    try:
+        with store.upload("a") as upload:
+            for _ in range(64):
+                upload.write(block)
+            upload.commit()
+        assert sum(map(len, store.read("a"))) == 64 * MIB
+        assert tracemalloc.get_traced_memory()[1] < 4 * s3.PART_BYTES
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+def test_clean_aborts_only_old_uploads_of_its_own_archive(bucket):
+    neighbour = open_store(bucket.url().rstrip("/") + "-2")
+    with bucket.upload("a") as killed, neighbour.upload("a") as running:
+        killed.write(LARGE)
+        running.write(LARGE)
+        assert [bucket.clean(), bucket.clean(0), bucket.clean(0)] == [0, 1, 0]
+        running.commit()
+    assert (bucket.list(), neighbour.list()) == ([], ["a"])
+
+
+@pytest.mark.slow
+def test_a_missing_bucket_or_wrong_credentials_are_not_a_missing_file(bucket, monkeypatch):
+    missing = open_store("s3://no-such-bucket/a")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "mistyped")
+    for store, message in ((missing, "NoSuchBucket"), (open_store(bucket.url()), "SignatureDoesNotMatch")):
+        with pytest.raises(StoreError, match=message):
+            get(store, "a")
+        with pytest.raises(StoreError, match=message):
+            store.list()
+
+
+def test_a_silent_server_times_out(monkeypatch):
+    monkeypatch.setattr(s3, "READ_SECONDS", 0.05)
+    monkeypatch.setattr(s3, "ATTEMPTS", 1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        use_endpoint(monkeypatch, f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with pytest.raises(StoreError, match="timeout"):
+            open_store("s3://bucket").list()
+
+
+@pytest.mark.parametrize("opted_in", [False, True])
+def test_the_metadata_service_is_asked_only_on_request(monkeypatch, opted_in):
+    """A local server stands in for the service. Other addresses cannot be resolved, so nothing can reach them."""
+    requests, resolve = [], socket.getaddrinfo
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            requests.append(self.path)
+            self.send_error(404)
+
+        do_PUT = do_GET
+
+    def only_loopback(host, *arguments, **options):
+        assert host == "127.0.0.1"
+        return resolve(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server, ThreadPoolExecutor(1) as pool:
+        endpoint = f"http://127.0.0.1:{server.server_port}"
+        use_endpoint(monkeypatch, endpoint)
+        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"):
+            monkeypatch.delenv(name)
+        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", endpoint)
+        monkeypatch.setenv("AWS_DEFAULTS_MODE", "auto")
+        pool.submit(server.serve_forever, 0.01)
+        try:
+            with pytest.raises(StoreError, match="no S3 credentials"):
+                open_store("s3://bucket", s3_endpoint=endpoint, s3_instance_role=opted_in).list()
+        finally:
+            server.shutdown()
+    assert bool(requests) == opted_in
