@@ -360,7 +360,7 @@ class Follower:
             ):
                 attempt = self._rng.randbytes(8).hex()
                 if merged := await self._blocking(partial(retention.rebase, archive, series, attempt)):
-                    logger.info("%s: merged a base at cut %d: %s keys", name, merged.number, f"{merged.records:,}")
+                    logger.info("%s: merged a base at cut %d: keys=%d", name, merged.number, merged.records)
                 writer.added_bytes = max(0, writer.added_bytes - added[0])
                 writer.added_pieces = max(0, writer.added_pieces - added[1])
         except BackupDamaged as error:
@@ -372,6 +372,6 @@ class Follower:
         cutoff_ms = self._shared.clock.wall_ms() - int(self._options.retain * 1_000)
         pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms))
         if pruned.files:
-            logger.info("pruned %d cuts and %d files", pruned.cuts, pruned.files)
+            logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
         if pruned.problems:
             raise BackupDamaged(pruned.problems[0])

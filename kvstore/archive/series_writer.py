@@ -266,7 +266,7 @@ class SeriesWriter:
             self.added_pieces += len(cut.pieces)
         else:
             self._lost, self.needs_base, self.added_bytes, self.added_pieces = False, "", 0, 0
-        what = cut.reason if cut.kind == "end" else f"{cut.records:,} keys, {cut.file_bytes:,} bytes"
+        what = cut.reason if cut.kind == "end" else f"keys={cut.records} bytes={cut.file_bytes}"
         logger.info(
             "%s: stored %s %d of %s: %s", self.keyspace.name, cut.kind, cut.number, format_ms(cut.time_ms), what
         )

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -34,7 +35,7 @@ from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
-from kvstore.cli.render import counted, note, print_json, print_table
+from kvstore.cli.render import counted, print_json, print_table
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -167,7 +168,8 @@ class _LogLines(logging.Handler):
         level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
         text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in record.getMessage())
         with suppress(OSError):  # a lost terminal or a full log must not stop the archive
-            note(f"{format_ms(int(record.created * 1_000))} {level}{text}")
+            # Unlike click.echo, print goes through a progress bar, which then moves below the line.
+            print(f"{format_ms(int(record.created * 1_000))} {level}{text}", file=sys.stderr, flush=True)
 
 
 @contextmanager
