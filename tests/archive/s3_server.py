@@ -5,10 +5,12 @@ The endpoint and static credentials are always explicit, so no library looks for
 
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
 from contextlib import closing, suppress
+from pathlib import Path
 
 import boto3
 import pytest
@@ -71,9 +73,10 @@ def s3_server(tmp_path_factory):
     weed = shutil.which("weed") or pytest.skip("needs SeaweedFS: weed is not on PATH")
     folder, port = tmp_path_factory.mktemp("seaweedfs"), free_port()
     endpoint, log = f"http://127.0.0.1:{port}", folder / "log"
+    command = _command(weed, folder, port)
     with log.open("wb") as output:
         process = subprocess.Popen(
-            _command(weed, folder, port),
+            command,
             cwd=folder,
             env={"HOME": str(folder)},
             stdout=output,
@@ -90,6 +93,9 @@ def s3_server(tmp_path_factory):
     finally:
         process.kill()
         process.wait()
+        for number in re.findall(r"port\.grpc=(\d+)", " ".join(command)):  # no flag moves these sockets
+            for path in Path("/tmp").glob(f"seaweedfs-*-grpc-{number}.sock"):
+                path.unlink()
         shutil.rmtree(folder)
 
 
