@@ -9,6 +9,7 @@ Invariant: a bug counts as found only if the same seed passes without it.
 from __future__ import annotations
 
 from jepsen.bugs import (
+    archives,
     bystanders,
     membership,
     merges,
@@ -37,5 +38,6 @@ FAMILIES = (
     transactions,
     routes,
     bystanders,
+    archives,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}

@@ -90,6 +90,7 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         eager_resolver=rng.random() < 0.25,
     )
     workload = WORKLOADS[drawn.workloads[0]]
+    drawn = replace(drawn, fault_seconds=drawn.fault_seconds * workload.duration)
     if workload.harmless_faults and rng.random() < 0.5:
         drawn = replace(drawn, nemeses=tuple(name for name in nemeses if name in workload.harmless_faults))
     if workload.keyspaces:  # it leaves `default` empty

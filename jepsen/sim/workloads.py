@@ -10,8 +10,10 @@ from functools import partial
 from jepsen.sim import sync_client
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.http import KeepAliveClient, connect
+from jepsen.sim.kvctl_rest import SimKvctlRest
 from jepsen.sim.network import Network
 from jepsen.workloads import WORKLOADS
+from jepsen.workloads.archive import Archiving
 from jepsen.workloads.base import EtcdAccess, Workload
 from jepsen.workloads.bystanders import Bystanders
 from jepsen.workloads.idempotence import Idempotence
@@ -19,6 +21,7 @@ from jepsen.workloads.register import RegisterRest
 from jepsen.workloads.rest import SECONDS_MAX, Answered, OverRest, accepted
 from jepsen.workloads.sync import InThread, RegisterSync
 from kvstore.base.errors import Timeout, Unavailable
+from kvstore.cli.rest import Rest
 
 
 class SimRest(OverRest):
@@ -55,6 +58,11 @@ class SimBystanders(SimRest, Bystanders):
     """Creates its keyspaces and takes backups over REST."""
 
 
+class SimArchiving(SimRest, Archiving):
+    def kvctl_rest(self, urls: tuple[str, ...]) -> Rest:
+        return SimKvctlRest(self.network, urls, timeout=SECONDS_MAX)
+
+
 class SimRegisterSync(RegisterSync):
     network: Network
 
@@ -80,5 +88,5 @@ def lend(workload: Workload, cluster: SimCluster, rng: random.Random) -> None:
 
 SIMULATED: dict[str, Callable[[random.Random], Workload]] = {
     **WORKLOADS,
-    **{one.name: one for one in (SimIdempotence, SimRegisterRest, SimRegisterSync, SimBystanders)},
+    **{one.name: one for one in (SimIdempotence, SimRegisterRest, SimRegisterSync, SimBystanders, SimArchiving)},
 }

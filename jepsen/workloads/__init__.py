@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
+from jepsen.workloads.archive import Archiving
 from jepsen.workloads.bank import Bank
 from jepsen.workloads.base import Workload
 from jepsen.workloads.bystanders import Bystanders
@@ -33,7 +34,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     for one in (
         *(Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl),
         *(TxnBank, TxnAppend, WriteSkew, Phantom, FencedLock, Leases),
-        *(RegisterSync, Etcd, Bystanders),
+        *(RegisterSync, Etcd, Bystanders, Archiving),
     )
 }
 _HAS_ETCD_EXTRA = find_spec("ngh2") is not None

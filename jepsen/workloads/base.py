@@ -98,6 +98,8 @@ class Workload:
     """Applied before `setup`. A run's workloads share a keyspace, so every history's header lists all settings."""
     pace = 1.0
     """The share of the run's rate to use. It is lower if an operation takes many requests."""
+    duration = 1.0
+    """Multiplies the length of a simulation's fault phase."""
     keyspaces: Sequence[str] = ()
     """The keyspaces that it uses instead of `default`. No other workload uses them."""
     etcd_keyspace = ""

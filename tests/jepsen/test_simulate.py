@@ -49,6 +49,7 @@ RUNS: tuple[tuple[int, tuple[str, ...], tuple[str, ...]], ...] = (
     (2, ("lock",), ("pause", "transfer")),
     (2, ("etcd",), ("restart", "bit-flip")),
     (2, ("register-sync",), ("kill", "pause")),
+    (2, ("archive",), ("split", "kill")),
 )
 """seed, workload, nemeses"""
 ALL = ("kill", "kill-all", "pause", "partition-one", "partition-leader", "flapping", "split", "transfer", "restart")
@@ -83,7 +84,7 @@ def test_a_seed_is_one_history_in_any_process() -> None:
     assert all(one.faults for one in here)
 
 
-@pytest.mark.parametrize("workload", ["register", "txn-bank", "lock", "etcd"])
+@pytest.mark.parametrize("workload", ["register", "txn-bank", "lock", "etcd", "archive"])
 def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that restarts applied as many entries a turn as this machine had time for."""
 

@@ -1,0 +1,198 @@
+"""Transfers, puts, deletes, TTL changes and leases, archived by followers that are killed and whose bucket fails.
+
+The faults of followers and bucket are operations, so that the shrinker can remove them. archive_followers.py runs the
+followers, and archive_check.py describes the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from jepsen.checker.history import History
+from jepsen.workloads.archive_check import ACCOUNT, BALANCE, Drained, Grant, Row, Write, check_archive, drains
+from jepsen.workloads.archive_followers import Followers
+from jepsen.workloads.base import Judgement, NotDone
+from jepsen.workloads.cross_shard import SLOTS, CrossShard
+from jepsen.workloads.recorder import Answer, Op
+from jepsen.workloads.rest import SECONDS_MAX, OverRest
+from kvstore.base.errors import KVError
+from kvstore.cli.rest import Rest
+from kvstore.client import Client, Transaction
+
+SHARES = {
+    "transfer": 30, "put": 20, "delete": 7, "clear": 1, "set_ttl": 22, "lease": 5, "revoke": 3,
+    "kill": 1.5, "second": 1, "fail_bucket": 2, "unpin": 0.5,
+}  # fmt: skip
+KEYS_PER_SLOT = 2
+LONG_TTL_SECONDS = 600.0
+TTL_SECONDS = (None, None, 0.5, LONG_TTL_SECONDS, LONG_TTL_SECONDS)
+LEASE_SECONDS = (1.0, 4.0)
+PATIENCE_SECONDS = 60.0
+PAUSE_SECONDS = 0.1
+
+
+class Archiving(OverRest, CrossShard):
+    name = "archive"
+    promise = "archived exactly"
+    administers = True
+    pace = 0.5
+    duration = 2.0  # a cut needs every shard, so faults leave little time for one
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._count = 0
+        self._writes: list[Write] = []
+        self._grants: list[Grant] = []
+
+    async def setup(self, client: Client) -> None:
+        await CrossShard.setup(self, client)
+        for slot in range(SLOTS):
+            await client.put(self.slot(slot) + ACCOUNT, str(BALANCE))
+        self._founders = list(self.endpoints)
+        scanner = await self.exits.enter_async_context(self.connect())
+        self._followers = Followers(self.rng, self.clock, scanner, self._new_rest)
+        self._following = self.in_background(self._followers.run())
+        await self._until(lambda: bool(self._followers.cuts))
+
+    def _new_rest(self) -> Rest:
+        addresses = self.rng.sample(self.endpoints, len(self.endpoints))
+        return self.kvctl_rest(tuple(map(self.credentials.url, addresses)))
+
+    def kvctl_rest(self, urls: tuple[str, ...]) -> Rest:
+        return Rest(urls, timeout=SECONDS_MAX, credentials=self.credentials)
+
+    def _key(self) -> str:
+        return f"{self.slot(self.rng.randrange(SLOTS))}/key{self.rng.randrange(KEYS_PER_SLOT)}"
+
+    def next(self) -> Op:
+        rng = self.rng
+        self._count += 1
+        match kind := rng.choices(list(SHARES), list(SHARES.values()))[0]:
+            case "transfer":
+                return Op(kind, None, [*rng.sample(range(SLOTS), 2), rng.randint(1, 40)])
+            case "put" | "set_ttl":
+                return Op(kind, self._key(), [str(self._count), rng.choice(TTL_SECONDS)])
+            case "delete":
+                return Op(kind, self._key())
+            case "clear":
+                return Op(kind, f"{self.slot(rng.randrange(SLOTS))}/key")
+            case "lease":
+                return Op(kind, None, [str(self._count), rng.choice(LEASE_SECONDS), self._key(), self._key()])
+        return Op(kind)
+
+    def final(self) -> Sequence[Op]:
+        return [Op("drain")]
+
+    async def apply(self, client: Client, op: Op) -> Answer:
+        match op.f:
+            case "transfer":
+                await self._transfer(client, *op.value)
+            case "put":
+                await self._put(client, op.key, *op.value)
+            case "set_ttl":
+                await self._set_ttl(client, op.key, op.value[1])
+            case "delete":
+                await client.delete(op.key)
+            case "clear":
+                await client.delete_range(prefix=op.key)
+            case "lease":
+                await self._lease(client, *op.value)
+            case "revoke":
+                await self._revoke(client)
+            case "drain":
+                return await self._drain(client)
+            case fault:
+                await getattr(self._followers, fault)()
+        return op.value
+
+    async def _transfer(self, client: Client, source: int, target: int, amount: int) -> None:
+        async def transfer(txn: Transaction) -> None:
+            for slot, change in ((source, -amount), (target, amount)):
+                key = self.slot(slot) + ACCOUNT
+                txn.put(key, str(int(await txn.get(key) or b"0") + change))
+
+        await client.transact(transfer)
+
+    async def _put(self, client: Client, key: str, value: str, ttl: float | None, lease: int = 0) -> None:
+        write = Write(key, value, ttl is not None, lease, self.clock())
+        await self._logged(write, client.put(key, value, ttl=ttl, lease=lease or None))
+
+    async def _set_ttl(self, client: Client, key: str, ttl: float | None) -> None:
+        async def change() -> None:
+            if not await client.set_ttl(key, ttl):
+                raise NotDone("the key does not exist")
+
+        await self._logged(Write(key, None, ttl is not None, 0, self.clock()), change())
+
+    async def _logged(self, write: Write, call: Awaitable[object]) -> None:
+        try:
+            await call
+        except KVError as error:
+            if not error.definite:
+                self._writes.append(write)
+            raise
+        write.received = self.clock()
+        self._writes.append(write)
+
+    async def _lease(self, client: Client, value: str, ttl: float, *keys: str) -> None:
+        sent = self.clock()
+        lease = await client.grant_lease(ttl)
+        self._grants.append(Grant(lease, self.clock(), sent + ttl))
+        for key in keys:
+            with suppress(KVError):  # the grant had an effect
+                await self._put(client, key, value, None, lease)
+
+    async def _revoke(self, client: Client) -> None:
+        if not self._grants:
+            raise NotDone("there is no lease")
+        grant = self._grants[-1]
+        grant.safe_until = min(grant.safe_until, self.clock())
+        await client.revoke_lease(grant.lease)
+        grant.revoked = grant.revoked or self.clock()
+
+    async def _drain(self, client: Client) -> Answer:
+        """Once the faults are over, each kind of change must be archived without the help of a later one."""
+        followers, key = self._followers, f"{self.name}/last"
+        followers.heal()
+        if self.endpoints != self._founders:  # a follower knows only the nodes that it was started with
+            await followers.second()
+
+        def archived() -> Row | None:
+            return next((row for cut in followers.cuts[-1:] for row in cut.rows if row.key == key), None)
+
+        async def expect(change: str, done: Callable[[], bool]) -> None:
+            if not await self._until(done):
+                followers.problems.append(f"a {change} was not archived within {PATIENCE_SECONDS:g} s")
+
+        await self._put(client, key, value := f"{self.clock():.6f}", LONG_TTL_SECONDS)
+        await expect("put", lambda: (row := archived()) is not None and row.value == value)
+        await self._set_ttl(client, key, None)
+        await expect("removed TTL", lambda: (row := archived()) is not None and not row.has_ttl)
+        await client.delete(key)
+        await expect("delete", lambda: archived() is None)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(followers.wait_scanned(), PATIENCE_SECONDS)
+        self._following.cancel()
+        await asyncio.wait([self._following])
+        cuts = followers.finish()
+        return msgspec.to_builtins(Drained(cuts, self._writes, self._grants, followers.problems))
+
+    async def _until(self, done: Callable[[], bool]) -> bool:
+        deadline = self.clock() + PATIENCE_SECONDS
+        while not done() and self.clock() < deadline:  # noqa: ASYNC110 (it depends on several tasks)
+            await asyncio.sleep(PAUSE_SECONDS)
+        return done()
+
+    def judge(self, history: History) -> Judgement:
+        cuts = {cut.number: cut for drained in drains(history) for cut in reversed(drained.cuts)}.values()
+        numbers: dict[str, object] = {
+            "cuts": len(cuts),
+            "increments": sum(cut.kind == "increment" for cut in cuts),
+            "compared": sum(cut.snapshot is not None for cut in cuts),
+        }
+        return self.told(history, list(check_archive(history)), numbers)
