@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import signal
 import tempfile
 import time
 
@@ -343,3 +344,18 @@ def test_a_keyspace_that_is_recreated_after_the_preview_is_not_written(keyspace,
     before_writing(monkeypatch, recreate)
     assert space.rewind(to, "--yes", exit_code=None).exit_code in (1, 5)
     assert space.ctl("count", "--keyspace", space.name).stdout == "0\n"
+
+
+def test_an_interruption_prints_the_absolute_time(keyspace, monkeypatch):
+    space = keyspace()
+    space.kv.put("a/1", "1")
+    to = moment()
+    space.kv.delete("a/1")
+
+    async def interrupted(*_arguments, **_options):
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Client, "cas", interrupted)
+    error = orjson.loads(space.rewind(to, "--yes", "-o", "json", exit_code=130).stderr.splitlines()[-1])
+    assert (error["to"], error["unknown_outcome"]) == (to, True)

@@ -241,6 +241,7 @@ def _stopped(error: BaseException, run: Rewind, plan: Plan, past: Past, listed: 
         failed.exit_code = failure.UNKNOWN if run.written or not error.definite else failure.FAILED
     else:
         failed = CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
+        failed.fields["unknown_outcome"] = True  # of the writes in flight
     failed.message = f"{failed.message.rstrip('.')}; confirmed {run.written:,} of {counted(plan.writes, 'change')}"
     advice = ["Raise the quota" if isinstance(error, QuotaExceeded) else failed.hint.rstrip(".")]
     advice.append(f"repeat the command with --to {format_ms(past.moment_ms)}")
