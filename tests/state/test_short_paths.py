@@ -101,3 +101,15 @@ def test_operations_that_a_gate_may_refuse_are_not_simple():
     for gated in (Put(0, bytes(KEY_BYTES_MAX + 1), b""), TimedPut(0, b"k", b"", 5), LeasedPut(0, b"k", b"", 7)):
         assert not machine.state.are_simple(1, [put, gated])
         assert not machine.state.are_simple(1, [Txn(0, [], [put], [gated])])
+
+
+@pytest.mark.parametrize("ttl_ms", range(150, 154))
+def test_the_short_path_drops_history_at_the_entry_where_its_pin_expires(ttl_ms):
+    space = Keyspace(Settings(1, 10**9, 10_000)).activate()
+    shard = space.shards[0]
+    space.do(shard, PinCut(0, b"", b"", ttl_ms, bytes(16), True))
+    for _ in range(ttl_ms - 1):  # one per millisecond
+        space.do(shard, Put(0, b"a", b"1"))
+    assert shard.history.size > 10_000
+    space.do(shard, Put(0, b"a", b"1"))
+    assert (shard.history.pins, shard.history.size <= 10_000) == ((), True)
