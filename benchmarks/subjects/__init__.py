@@ -10,7 +10,17 @@ import uvloop
 
 from benchmarks.report import Table
 from benchmarks.run import Run
-from benchmarks.subjects import bystanders, changes, idle, overload, throughput, transactions, watches, workflows
+from benchmarks.subjects import (
+    archive,
+    bystanders,
+    changes,
+    idle,
+    overload,
+    throughput,
+    transactions,
+    watches,
+    workflows,
+)
 
 
 @dataclass(frozen=True)
@@ -36,5 +46,6 @@ SUBJECTS = {
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
+    "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }
