@@ -115,6 +115,21 @@ def test_following_through_changes_kills_and_a_restore(follow):
     ctl("archive", "verify", "arc")
 
 
+def test_a_replaced_cluster_gets_a_separate_history(follow):
+    with ThreadedCluster(1) as old, ThreadedCluster(1) as new:
+        old.sync_client().put("k", "old")
+        new.sync_client().put("k", "new")
+        ctl = Kvctl(f"{old.endpoints[0]},{new.endpoints[0]}")
+        follow(ctl.endpoints)
+        wait_for(lambda: contents() == {"k": ("old", False)})
+        old.kill("n1")
+        wait_for(lambda: contents() == {"k": ("new", False)} and listed(ctl)[0]["ended"])
+        before, after = listed(ctl)
+        assert (before["cluster"] != after["cluster"], len(before["gaps"])) == (True, 1)
+        ctl("restore", "arc", "--at", before["ranges"][0]["to"], "--only", "default", "--as", "copy")
+        assert new.sync_client(keyspace="copy").get("k") == b"old"
+
+
 def test_a_secured_cluster_through_one_node(follow, tmp_path):
     ca = make_ca()
     node = make_node(ca, "node", ["127.0.0.1"], days=90)
