@@ -105,7 +105,20 @@ CONFIG = SchemathesisConfig.from_dict(
     {
         "checks": {
             "positive_data_acceptance": {
-                "expected-statuses": ["2xx", "3xx", "400", "401", "403", "404", "409", "412", "413", "429", "5xx"]
+                "expected-statuses": [
+                    "2xx",
+                    "3xx",
+                    "400",
+                    "401",
+                    "403",
+                    "404",
+                    "409",
+                    "410",
+                    "412",
+                    "413",
+                    "429",
+                    "5xx",
+                ]
             },
             "negative_data_rejection": {
                 "expected-statuses": ["400", "401", "403", "404", "405", "409", "412", "413", "417", "429", "5xx"]
@@ -126,6 +139,7 @@ CROSS_RULES = re.compile(
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(malformed body: )?an etcd keyspace cannot"
     "|a transaction needs|malformed transaction: Invalid base64"
+    "|the range is empty|since must not be later|at cannot be combined|.* is in the future|.* the years 1970 to 9999"
     "|(compare|then|else).*: (give .* not both|.* cannot be combined|specify either a range)"
     "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"
 )

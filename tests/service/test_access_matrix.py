@@ -39,6 +39,7 @@ ALLOWED = {  # any other route is for admins
     "DELETE /v1/ttl/{keyspace}/{key}": WRITERS | {"prefix"},
     "POST /v1/incr/{keyspace}/{key}": WRITERS | {"prefix"},
     "GET /v1/history/{keyspace}/{key}": READERS | {"prefix"},
+    "GET /v1/history/{keyspace}": READERS,
     "GET /v1/watch/{keyspace}": READERS,
     "POST /v1/watch/{keyspace}": READERS | {"prefix"},
     "POST /v1/batch/{keyspace}": WRITERS,
