@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.backup.directory import BackupDirectory, DirectoryRefused
 from kvstore.cli.main import KVCTL
+from tests.archive.test_golden import GOLDEN
 from tests.cli.conftest import endpoints_of, three_nodes
 from tests.cli.test_dev import all_gone, dev
 
@@ -64,10 +65,12 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "tokens list",
         *("queue put q a", "queue stats q"),
         *("workflows start order --id 1", "workflows show 1", "workflows list"),
+        *(f"archive {command} {GOLDEN}" for command in ("list", "verify")),
         "lock job -- true",
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
     ]
     others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
+    others += ["archive follow folder", "rewind --prefix a --to 2020-01-01T00:00:00Z --dry-run"]
     assert {command.split()[0] for command in succeeding + others} >= KVCTL.keys()
     with three_nodes() as cluster:
         result = subprocess.run(
