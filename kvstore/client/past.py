@@ -10,7 +10,7 @@ from functools import partial
 from operator import index
 from typing import Any, Unpack
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import SCAN_KEYS_MAX
@@ -75,8 +75,8 @@ class PastScan:
         self.more = self._pages.more
         left_ms = await remaining_ms(submitter, page.lifetimes, timeout)
         return [
-            PastItem(*astuple(item), ms / 1_000 or None, lease)
-            for item, ms, (_, lease) in zip(page.items, left_ms, page.lifetimes, strict=True)
+            PastItem(one.key, one.value, one.mod_revision, one.create_revision, one.version, ms / 1_000 or None, lease)
+            for one, ms, (_, lease) in zip(page.items, left_ms, page.lifetimes, strict=True)
         ]
 
 
