@@ -62,7 +62,9 @@ def edge(
         except Exception as error:
             if _disconnected(request, error):
                 logger.debug("client of %s %s disconnected: %s", request.method, request.path, error)
-                raise ConnectionResetError("the client disconnected") from error
+                if request.transport is not None:
+                    request.transport.close()
+                return web.Response(status=400)  # never sent; aiohttp would log an exception as a server error
             response = problem_for(error, f"{request.method} {request.path}", fatal)
         if not request.content.is_eof() and response.status != 101:
             response.force_close()  # the rest of the body is not worth reading
