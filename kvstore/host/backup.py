@@ -54,6 +54,7 @@ class ShardBackup:
         self.descriptor: ShardDescriptor = source.meta.descriptor
         self.revision = source.revision
         self.stamp = source.meta.stamp
+        self.taken_ms = owner.environment.clock.wall_ms()
         self.start, self.end = source.start, source.end
         self.image: ShardImage = source.image
 

@@ -239,6 +239,7 @@ class BackupSource(Protocol):
     descriptor: ShardDescriptor
     revision: int
     stamp: int
+    taken_ms: int  # Unix time
     start: bytes  # full keys
     end: bytes
     image: ShardImage

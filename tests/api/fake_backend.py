@@ -454,7 +454,7 @@ class FakeBackup:
         self.end = keyspace_prefix(1) + end if end else keyspace_prefix(2)
         self.descriptor = ShardDescriptor(2, 1, self.start, self.end, version=3, conf=1, replicas=())
         self.revision = 50
-        self.stamp = STAMP_MS
+        self.stamp = self.taken_ms = STAMP_MS
         self.image = ShardImage(9, 4, ((1,), (), (), (), False), b"")
 
     def chunk(self, number: int) -> bytes | None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
@@ -206,7 +205,7 @@ class BackupEndpoint:
             index=source.image.applied_index,
             term=source.image.applied_term,
             stamp=source.stamp,
-            taken_ms=time.time_ns() // 1_000_000,
+            taken_ms=source.taken_ms,
         )
 
     async def close(self, _: web.Application) -> None:
