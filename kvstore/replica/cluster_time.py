@@ -41,6 +41,12 @@ class ClusterTime:
         ahead = sorted((self._clock.wall_ms() - boot_ms, *self._ahead_ms.values()))
         return boot_ms + ahead[(len(ahead) - 1) // 2]
 
+    def for_first_stamp(self) -> int:
+        """The local clock if the median confirms it. The median trails true time by the delay of the peers' reports,
+        and a write stamped by it would count as made before a time that it followed."""
+        median, local = self.wall_ms(), self._clock.wall_ms()
+        return local if 0 < local - median <= JUMP_MS else median
+
     def for_clients(self, next_stamps: Iterable[int], newest_applied: int) -> int:
         """The `issued_at` for a first write to any shard, given the stamps of the local replicas. It errs on the early
         side, where shards tolerate minutes, but leaves half of the retry window in the shard that is furthest ahead."""

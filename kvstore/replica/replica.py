@@ -365,7 +365,7 @@ class Replica:
     def stamp_now(self) -> int:
         """The timestamp that an entry proposed now would get. Clients derive `issued_at` from it."""
         environment, stamps = self.environment, self.stamps
-        wall_ms = environment.clock.wall_ms() if stamps.is_bounded else environment.cluster_time.wall_ms()
+        wall_ms = environment.clock.wall_ms() if stamps.is_bounded else environment.cluster_time.for_first_stamp()
         return stamps.peek(wall_ms, environment.clock.boot_ms())
 
     def deadline(self, timeout_ms: int) -> int:
@@ -400,7 +400,7 @@ class Replica:
             if decoded.write.issued_at > issued_at:
                 issued_at = decoded.write.issued_at
         # Use the cluster's median clock until a recent timestamp bounds the error of the local one.
-        wall_ms = now.wall_ms if stamps.is_bounded else environment.cluster_time.wall_ms()
+        wall_ms = now.wall_ms if stamps.is_bounded else environment.cluster_time.for_first_stamp()
         if issued_at > wall_ms:
             wall_ms = environment.cluster_time.for_writes(wall_ms, issued_at)
         metrics, jumps, shed = environment.metrics, stamps.jumps, proposals.shed

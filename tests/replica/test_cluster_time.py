@@ -128,3 +128,11 @@ def test_a_client_cannot_move_the_time_past_that_of_most_nodes() -> None:
 
 def test_the_time_for_clients_has_not_expired_in_a_shard_that_is_ahead() -> None:
     assert ClusterTime(ClockAt(WALL)).for_clients([WALL, WALL + HOUR], WALL + HOUR) == WALL + HOUR - 300_000
+
+
+@pytest.mark.parametrize(("behind", "expected"), [(300, WALL), (HOUR, WALL - HOUR), (-300, WALL + 300)])
+def test_late_reports_of_peers_do_not_backdate_a_first_stamp(behind: int, expected: int) -> None:
+    time = ClusterTime(ClockAt(WALL))
+    for node in ("n2", "n3"):
+        time.on_peer_clock(node, WALL - behind)
+    assert time.for_first_stamp() == expected
