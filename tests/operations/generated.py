@@ -16,7 +16,7 @@ NUMBERS = (0, 0, 1, 1, 1, 2, 1_000)
 
 def _value(kind, rng, depth):
     match kind:
-        case inspect.StructType():
+        case inspect.StructType() | inspect.NamedTupleType():
             return kind.cls(*[_value(field.type, rng, depth + 1) for field in kind.fields])
         case inspect.UnionType(types=(inspect.StrType(), inspect.StructType(cls=cls))) if cls is ScopedOwner:
             return ""  # the service sets a ScopedOwner, and only once no member runs 0.3

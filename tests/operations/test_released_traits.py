@@ -80,6 +80,7 @@ def classify(one, write, principals):
 
 def test_every_kind_is_classified_as_before(tmp_path):
     generated = list(generate(seed=1, count=int(os.environ.get("KVSTORE_GENERATED", 60))))
+    generated = [row for row in generated if traits.missing_feature(row[:1], ClusterVersion("0.3.0")) is None]
     frames = [(encode([one]), write) for one, write, _ in generated]
     ran = subprocess.run(
         [sys.executable, "-c", RELEASED],
