@@ -37,10 +37,9 @@ class StateHash:
             self.index, state.applied_term, state.revision, shard.version, shard.conf, len(shard.start), len(shard.end)
         )
         self._sha = hashlib.sha256(head + shard.start + shard.end)
+        history = state.history and state.history.stored()
         self._sha.update(
-            msgspec.msgpack.encode(
-                (state.settings, state.history, state.timers.meta, state.locks.meta, state.leases.meta)
-            )
+            msgspec.msgpack.encode((state.settings, history, state.timers.meta, state.locks.meta, state.leases.meta))
         )
         if state.rules:  # only once every member hashes them
             self._sha.update(msgspec.msgpack.encode(state.rules))

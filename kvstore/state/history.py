@@ -86,6 +86,10 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         start, end = user_bounds(shard)
         return cls(((start, revision),), end)
 
+    def stored(self) -> tuple[object, ...]:
+        """The fields to encode and hash. Under older rules they are those that 0.3 has."""
+        return msgspec.structs.astuple(self)[: None if self.since else -1]
+
     def timed(self, stamp: int) -> History:
         """Make the times after this entry readable, unless earlier ones are. Requires the rules of 0.4."""
         return self if self.since else replace(self, since=stamp + 1)

@@ -105,8 +105,7 @@ _metas = msgspec.msgpack.Decoder(ShardMeta)
 def encode_meta(meta: ShardMeta) -> bytes:
     # Omit unused fields so that older versions can read the image.
     fields = list(msgspec.structs.astuple(meta))
-    if meta.history is not None and not meta.history.since:
-        fields[_HISTORY] = msgspec.structs.astuple(meta.history)[:-1]
+    fields[_HISTORY] = meta.history and meta.history.stored()
     while len(fields) > _FIELDS_ALWAYS and not fields[-1]:
         fields.pop()
     return _FORMAT_BYTE + _encode(fields)
