@@ -59,6 +59,8 @@ class SimBystanders(SimRest, Bystanders):
 
 
 class SimArchiving(SimRest, Archiving):
+    intervals = (0.2, 0.5)
+
     def kvctl_rest(self, urls: tuple[str, ...]) -> Rest:
         return SimKvctlRest(self.network, urls, timeout=SECONDS_MAX)
 

@@ -41,6 +41,7 @@ class Archiving(OverRest, CrossShard):
     promise = "archived exactly"
     administers = True
     pace = 0.5
+    intervals: Sequence[float] = (2.5,)  # seconds; a cut aborts the transactions of the other workloads in a run
     duration = 2.0  # a cut needs every shard, so faults leave little time for one
 
     def __init__(self, rng: random.Random) -> None:
@@ -55,7 +56,7 @@ class Archiving(OverRest, CrossShard):
             await client.put(self.slot(slot) + ACCOUNT, str(BALANCE))
         self._founders = list(self.endpoints)
         scanner = await self.exits.enter_async_context(self.connect())
-        self._followers = Followers(self.rng, self.clock, scanner, self._new_rest)
+        self._followers = Followers(self.rng, self.clock, scanner, self._new_rest, self.rng.choice(self.intervals))
         self._following = self.in_background(self._followers.run())
         await self._until(lambda: bool(self._followers.cuts))
 

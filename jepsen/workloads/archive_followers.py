@@ -33,7 +33,6 @@ from kvstore.operations.snapshots import SnapshotToken
 T = TypeVar("T")
 
 START, END = b"archive/", b"archive0"
-INTERVAL_SECONDS = (0.2, 0.5)
 RETAIN_SECONDS = (3.0, 3_600.0)
 INCREMENTS_MAX = (3, 12)
 PRUNE_SECONDS = 1.0
@@ -45,7 +44,12 @@ PAUSE_SECONDS = 0.2
 
 class Followers:
     def __init__(
-        self, rng: random.Random, clock: Callable[[], float], client: Client, new_rest: Callable[[], Rest]
+        self,
+        rng: random.Random,
+        clock: Callable[[], float],
+        client: Client,
+        new_rest: Callable[[], Rest],
+        interval: float,
     ) -> None:
         self.rng = rng
         self.clock = clock
@@ -54,7 +58,7 @@ class Followers:
         self.store = MemoryStore()
         self.new_rest = new_rest
         self.options = Options(
-            interval=rng.choice(INTERVAL_SECONDS),
+            interval=interval,
             retain=rng.choice(RETAIN_SECONDS),
             only=(DEFAULT_KEYSPACE_NAME,),
             increments_max=rng.choice(INCREMENTS_MAX),
