@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from kvstore.admin.event_log import Event
-from kvstore.base.errors import ERRORS, Code, KVError, NotFound, Overloaded, StaleRoute, Unavailable
+from kvstore.base.errors import ERRORS, Code, Compacted, KVError, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import LongWork
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
@@ -489,6 +489,9 @@ class FakeBackups:
             raise NotFound(f"no replica of shard {shard} is here")
         self.opened += 1
         return FakeBackup(self, [key for key in self.keys if start <= key and (not end or key < end)], start, end)
+
+    async def open_increment(self, shard, start, end, *, since, revision, pin):
+        raise Compacted("this fake keeps no cuts")
 
 
 class FakeKeyspaces:
