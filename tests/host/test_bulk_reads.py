@@ -31,9 +31,9 @@ async def slow_scans(world, monkeypatch):
     await node.get(b"k")
     executed, real = [], ShardState.read
 
-    def recording(state, version, operations):
+    def recording(state, version, operations, *rest):
         executed.extend((state.group, type(one)) for one in operations)
-        return real(state, version, operations)
+        return real(state, version, operations, *rest)
 
     monkeypatch.setattr(ShardState, "read", recording)
     scans = lambda: sum(kind is not Get for _, kind in executed)  # noqa: E731
