@@ -56,6 +56,7 @@ def pages(state: Shards, span: Span, *, limit: int, reverse: bool, cuts: Sequenc
     return keys
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     keys=st.sets(KEYS, max_size=20),

@@ -152,6 +152,7 @@ def test_arbitrary_bytes(data: bytes) -> None:
         decode(data)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(frames=requests, operations=mutations, queries=reads, edits=EDITS)
 def test_damaged_frames(frames: list[Any], operations: list[Any], queries: list[Any], edits: Any) -> None:

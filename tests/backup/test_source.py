@@ -71,6 +71,7 @@ async def test_a_follower_gives_what_was_acknowledged_a_moment_ago() -> None:
             await client.delete(b"later")
 
 
+@pytest.mark.slow
 async def test_a_shard_that_sleeps() -> None:
     async with LocalCluster(3) as cluster, cluster.client() as client:
         await client.put(b"a", b"1")

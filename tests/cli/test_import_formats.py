@@ -159,6 +159,7 @@ def test_a_bad_first_line_is_skipped_as_one_line(capsys: pytest.CaptureFixture[s
         assert [line.split(": ")[0] for line in capsys.readouterr().err.splitlines()] == ["f:1", "f:3"]
 
 
+@pytest.mark.slow
 def test_mutated_files_only_raise_bad_input() -> None:
     rng = random.Random(1)
     seeds = [text.encode(encoding) for text in FILES.values() for encoding in ("utf-8", "utf-16")]
@@ -176,6 +177,7 @@ def test_mutated_files_only_raise_bad_input() -> None:
     assert codes == {"BAD_INPUT"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [100, 2_000_000])
 def test_the_value_limit_of_the_cluster_rejects_single_lines(tmp_path: Path, limit: int) -> None:
     first, last = encode_line(b"a", b"x" * limit), encode_line(b"c", b"")

@@ -50,6 +50,7 @@ ctypes.CDLL = Library
 """
 
 
+@pytest.mark.slow
 def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     succeeding = [
         "whoami",
@@ -95,6 +96,7 @@ def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: p
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_dev_without_linux_leaves_no_nodes_when_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

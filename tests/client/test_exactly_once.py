@@ -198,6 +198,7 @@ def cluster_did(cluster: Cluster, session: bytes, seq: int) -> bool:
     return any(isinstance(shard.results.get((session, seq)), int) for shard in cluster.shards.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 50, 10))
 def test_acknowledged_once_failed_never_unknown_at_most_once(first: int) -> None:
     outcomes: Counter[str] = Counter()

@@ -162,6 +162,7 @@ async def test_renewals_overtake_frames_that_wait_for_the_socket(monkeypatch):
         assert not lease.lost
 
 
+@pytest.mark.slow
 @simulated
 async def test_many_transact_callers_keep_the_commit_rate_with_definite_outcomes_and_few_wasted_reads(monkeypatch):
     monkeypatch.setattr(Shard, "coordinate", lambda shard, txn: TxnDone(None, []))

@@ -72,6 +72,7 @@ def test_configuration_and_rules_are_well_formed() -> None:
     promtool("check", "rules", "alerts.yml")
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_each_rule_fires_when_it_should_and_not_before() -> None:
     promtool("test", "rules", "alerts_test.yml")

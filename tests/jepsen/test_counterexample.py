@@ -143,6 +143,7 @@ def test_a_long_value_keeps_both_ends() -> None:
     assert text.startswith("aaa") and text.endswith("bbb")
 
 
+@pytest.mark.slow
 def test_a_contradiction_in_the_middle_of_a_long_history_is_found_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Little must be judged of much: the last answers before the violation suffice, and near ones are tried first."""
     looks = itertools.count()  # at the clock, which are 20 ms of work apart; a real one depends on who else works here

@@ -49,6 +49,7 @@ def test_follower_reads_snapshots_and_commits(round_trip, election_ms):
     run(use_each_node, latency_seconds=(0.49 * round_trip, 0.5 * round_trip), election_ms=election_ms)
 
 
+@pytest.mark.slow
 def test_a_distant_client_watches_keeps_a_lease_and_merges_shards():
     async def scenario(world):
         await spread_leaders(world)

@@ -309,6 +309,7 @@ async def eager_runs_under_faults(cluster):
     return sum(metric(worker, "eager_starts_total") for worker in workers)
 
 
+@pytest.mark.slow
 def test_every_acknowledged_run_finishes_with_each_effect_once():
     (result,) = simulate(eager_runs_under_faults, seeds=1)
     assert result.value > 5
