@@ -25,6 +25,7 @@ from tests.package.test_lock_file import declared
 ROOT = Path(__file__).parents[2]
 INSTALL_SECONDS_MAX = 170
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "jepsen")
+NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.archive.s3")
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
@@ -86,7 +87,7 @@ def install_on_newest_python(wheel: Path, folder: Path) -> Path:
     if not (python := os.environ.get("KVSTORE_NEWEST_PYTHON")):
         pytest.skip("KVSTORE_NEWEST_PYTHON does not name an interpreter")
     subprocess.run([python, "-m", "venv", folder], check=True)
-    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd]"], check=True)
+    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd,s3]"], check=True)
     (packages,) = folder.glob("lib/python*/site-packages")
     (packages / "deprecations.pth").write_text(DEPRECATIONS_FAIL)
     return folder / "bin"
@@ -117,7 +118,7 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
         env=environment,
         text=True,
     )
-    need_extra = ("kvstore.api.etcd.", "kvstore.node.etcd") if versions == "newest" else ()  # the others have it
+    need_extra = NEED_EXTRAS if versions == "newest" else ()  # the others install the extras
     subprocess.run([bins / "python", "-c", IMPORT_EVERYTHING, *need_extra], env=environment, check=True)
     assert subprocess.check_output([bins / "python", "-c", WATCH_AND_LOCK], env=environment) == b"value\n"
     assert str(bins.parent) in said, said
