@@ -138,7 +138,7 @@ CROSS_RULES = re.compile(
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(malformed body: )?an etcd keyspace cannot"
-    "|a transaction needs|malformed transaction: Invalid base64"
+    "|a transaction needs|malformed transaction: Invalid base64|pin requires revision|since requires the pin"
     "|the range is empty|since must not be later|at cannot be combined|.* is in the future|.* the years 1970 to 9999"
     "|(compare|then|else).*: (give .* not both|.* cannot be combined|specify either a range)"
     "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"
