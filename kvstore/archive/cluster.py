@@ -28,7 +28,7 @@ class PieceRequest:
 
 
 class Cluster(Protocol):
-    """Every call ends within a timeout. Compacted means that a snapshot or its history is lost for good.
+    """Every call ends within a timeout. Compacted means that a snapshot or its history is permanently lost.
 
     The follower retries after any other KVError.
     """

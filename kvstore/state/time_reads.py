@@ -80,7 +80,7 @@ class TimeReader(HistoryReader):
             return None
         page = page_at(scan, bounds, self._shard, overlay)
         for at, (ttl_ms, lease) in enumerate(page.lifetimes):
-            if ttl_ms and (old := overlay.replaced.get(page.items[at].key)):  # the TTL has run on since then
+            if ttl_ms and (old := overlay.replaced.get(page.items[at].key)):  # part of the TTL has passed since then
                 page.lifetimes[at] = max(1, ttl_ms - max(0, now_ms - old.stamp)), lease
         return page
 

@@ -1,7 +1,7 @@
 """Server-sent events: the response and the message format.
 
 Invariant: users' bytes appear only inside JSON, which has no raw line break, so they cannot forge a message.
-Invariant: an EventSource stops for good on any status but 200, so it gets one only for a permanent error.
+Invariant: an EventSource stops reconnecting on any status but 200, so it gets one only for a permanent error.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from typing import NamedTuple, NoReturn
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 POLL_SECONDS = 0.5  # timers stop while the machine is suspended, and deadlines do not
 KILL_POLL_SECONDS = 0.02
-LINGER_SECONDS = 1.0  # after the command's exit, until kvctl is told what it is waiting for
+LINGER_SECONDS = 1.0  # after the command's exit, until the guard reports the remaining processes
 
 
 class Plan(NamedTuple):
