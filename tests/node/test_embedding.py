@@ -145,9 +145,13 @@ def test_fixture_comes_with_the_package(tmp_path: Path) -> None:
 
 
 async def test_process_settings_are_restored_when_the_last_node_stops() -> None:
+    marker = []
+
     def settings() -> tuple[object, ...]:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return sys.getswitchinterval(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks), limit
+        # The number of frozen objects falls whenever one is freed, so a marker shows whether more were frozen.
+        frozen = gc.get_freeze_count() > 0, not any(one is marker for one in gc.get_objects())
+        return sys.getswitchinterval(), gc.get_threshold(), frozen, list(gc.callbacks), limit
 
     before = settings()
     with ThreadedCluster(nodes=1, **FAST) as first:
