@@ -55,6 +55,7 @@ nav:
       - recipes.md
       - queues.md
       - workflows.md
+      - workers.md
       - testing-applications.md
   - Operating:
       - operations.md
