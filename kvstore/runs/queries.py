@@ -17,6 +17,7 @@ from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
+from kvstore.runs.rules import GUARD
 from kvstore.runs.store import Store, find, require, scan
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
 
@@ -86,7 +87,7 @@ def _timeline(journal: Iterable[Entry], decode: Callable[[bytes | None], Any]) -
             child=entry.ref if entry.kind == "child" else None,
         )
         for entry in sorted(journal, key=lambda entry: entry.started_at)
-        if entry.kind != "unwind"
+        if entry.kind not in ("unwind", GUARD)
     ]
 
 

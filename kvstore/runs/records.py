@@ -69,6 +69,7 @@ class Run(Record, frozen=True):
     error: Failure | None = None
     parent: Parent | None = None
     deleting: bool = False  # a deletion of several transactions has begun
+    rules: int = 0  # until the journal has entries: see rules.py
 
 
 class Entry(Record, frozen=True):
@@ -87,6 +88,7 @@ class Entry(Record, frozen=True):
     error: Failure | None = None  # of the last failed attempt
     after: int = 0  # the order of the last outcome that the workflow had seen when it made the call
     ref: str = ""  # the id of the child run, or of the consumed signal
+    rules: int = 0  # see rules.py
 
 
 class Message(Record, frozen=True):

@@ -16,6 +16,7 @@ from kvstore.operations import Delete, Put, TxnOperation
 from kvstore.runs.errors import RolledBack, RunConflict
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Run, decode, encode
+from kvstore.runs.rules import GUARD
 from kvstore.runs.store import Store, find, scan
 from kvstore.runs.transitions import Plan, Stored, move, with_status
 
@@ -73,7 +74,7 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
     again: list[Entry] = []
     consequences: list[Entry] = []
     for entry in journal:
-        if entry.kind == "patch" or 0 < entry.order < cut:
+        if entry.kind in ("patch", GUARD) or 0 < entry.order < cut:
             continue
         task = kept.get(entry.after)
         # A parallel branch that continued from its own outcome did not depend on the failure.

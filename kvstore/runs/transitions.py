@@ -19,6 +19,7 @@ from kvstore.base.errors import Invalid
 from kvstore.operations import Compare, Condition, Delete, Put, TxnOperation
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
+from kvstore.runs.rules import RULES
 
 
 class Plan(NamedTuple):
@@ -84,11 +85,18 @@ def owned(run: Run) -> Compare:
 
 
 def new_run(
-    run_id: str, name: str, *, nonce: str, now: int, version: int | None = None, parent: Parent | None = None
+    run_id: str,
+    name: str,
+    *,
+    nonce: str,
+    now: int,
+    version: int | None = None,
+    parent: Parent | None = None,
+    rules: int = RULES,
 ) -> Run:
     if run_id in (".", ".."):
         raise Invalid(f"{run_id!r} cannot be a run id, because a URL cannot contain it as a path segment")
-    return Run(run_id, name, "pending", nonce, now, now, version=version, due_at=now, parent=parent)
+    return Run(run_id, name, "pending", nonce, now, now, version=version, due_at=now, parent=parent, rules=rules)
 
 
 def create(run: Run, arguments: bytes) -> Plan:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
 from kvstore.runs.records import Entry, Failure, Parent, Run
+from kvstore.runs.rules import GUARD, guard
 from kvstore.workflows import payload
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest
@@ -174,6 +175,8 @@ class Execution:
     def _collect(self) -> None:
         """Take over the calls that the code has made or given up."""
         replay, journal = self._replay, self._journal
+        if replay.required and GUARD not in journal.entries:
+            journal.add(guard(replay.required))
         while replay.decided:
             (name, value), now = replay.decided.popleft(), journal.now()
             journal.add(Entry(f"patch:{name}", "patch", name, "completed", now, now, value=payload.encode(value)))
@@ -201,7 +204,9 @@ class Execution:
             if call.kind == "child":
                 (version, arguments), nonce = call.request, digest(run, call.position, run.retries)
                 child_id, parent = f"{run.id[:40]}-{nonce[:16]}", Parent(run.id, run.nonce, call.position)
-                child = transitions.new_run(child_id, call.name, nonce=nonce, now=now, version=version, parent=parent)
+                child = transitions.new_run(
+                    child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
+                )
                 journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))

@@ -34,6 +34,7 @@ from kvstore.client import (
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Message, Run, encode
+from kvstore.runs.rules import RULES, rules_of
 from kvstore.runs.transitions import Plan
 from kvstore.workflows.scheduler import CannotContinue
 
@@ -63,6 +64,7 @@ class Journal:
         self.keys = RunKeys(run.id)
         self.owner = transitions.owner_value(run)
         self.input = b""
+        self.rules = run.rules  # final after `load`
         self.entries: dict[str, Entry] = {}
         self.unwritten: deque[Plan] = deque()
         self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
@@ -113,7 +115,10 @@ class Journal:
         self.input = contents.input or b""
         for entry in contents.journal.values():
             self.remember(entry)
+        self.rules = rules_of(self.run, self.entries)
         self._sort(contents.inbox)
+        if self.rules > RULES:
+            raise CannotContinue("the run needs a newer release: upgrade the workers, and then retry the run")
 
     async def read_inbox(self) -> None:
         self.stale = False
@@ -122,7 +127,7 @@ class Journal:
 
     def ordered(self, entry: Entry) -> Entry:
         """The entry as the next outcome that workflow code sees."""
-        return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.started_at))
+        return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.started_at), rules=self.rules)
 
     def remember(self, entry: Entry) -> None:
         if (old := self.entries.get(entry.position)) is not None:
@@ -132,6 +137,8 @@ class Journal:
         self._bytes += len(entry.value or b"")
 
     def add(self, entry: Entry, together: Plan | None = None) -> None:
+        if entry.rules != self.rules:
+            entry = replace(entry, rules=self.rules)
         self.remember(entry)
         plan = Plan([], [Put(0, self.keys.entry(entry.position), encode(entry))])
         self.unwritten.append(plan if together is None else plan | together)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
+from kvstore.runs.rules import GUARD, rules_of
 from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.errors import NonDeterminism
@@ -71,9 +72,11 @@ class Replay(Scheduler):
         self.returned = False  # the function has ended, so the run can no longer be cancelled
         self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
         self.outcome: Outcome | None = None
+        self.rules = rules_of(run, entries)
+        self.required = ""  # why older workers must not continue the run
         self._run = run
         self._entries = entries
-        self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation")}
+        self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation", GUARD)}
         self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
@@ -141,6 +144,11 @@ class Replay(Scheduler):
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
+
+    def require_rules(self, reason: str) -> None:
+        """Call this when the code sees something that it would not see under rules 0, so that a 0.3.0 worker pauses."""
+        if self.rules:
+            self.required = self.required or reason
 
     def patched(self, name: str) -> bool:
         if name not in self._patches:
