@@ -195,6 +195,9 @@ class Forwarder:
             # TypeError: aiohttp's way to say that a close frame came instead of bytes
             # Clients see this text. Never use repr: it shows the request's headers, and so this node's signature.
             outcome = f"the leader at {address} can't be reached: {str(error) or type(error).__name__}"
+        except Exception:  # the shared attempt must end, or this address would never be tried again
+            logger.exception("cannot open a forwarding stream to %s", address)
+            outcome = f"the leader at {address} can't be reached"
         self._opening.pop(address).set_result(outcome)
 
     async def _open(self, address: str) -> Link:

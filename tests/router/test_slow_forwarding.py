@@ -102,3 +102,18 @@ async def test_a_real_link_reports_its_input():
         await forwarder.ask(address, FRAME)
         assert forwarder._links[address].channel.progress_at >= began
         await forwarder.close()
+
+
+@simulated
+async def test_an_unexpected_error_ends_the_attempt_to_connect(caplog):
+    class FailsOnce(SlowLeader):
+        async def _open(self, address):
+            self._open = super()._open
+            raise IndexError("an empty reply")
+
+    forwarder = FailsOnce(REPLY_SECONDS)
+    with pytest.raises(Unavailable, match="can't be reached"):
+        await forwarder.ask("leader:1", FRAME)
+    assert "an empty reply" in caplog.text
+    assert await forwarder._link("leader:1", asyncio.get_running_loop().time() + 1) is forwarder.link
+    await forwarder.close()
