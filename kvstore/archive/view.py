@@ -9,9 +9,10 @@ from bisect import bisect_right
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 
 from kvstore.archive.catalog import Archive, Chain, Gap, Series, Span
-from kvstore.archive.cuts import CLUSTER, NUMBERED, PIECE, Cut, IdleRecord, cut_name
+from kvstore.archive.cuts import CLUSTER, NUMBERED, PIECE, ClusterManifest, Cut, IdleRecord, cut_name
 from kvstore.archive.storage import Store
 from kvstore.backup.frames import BackupDamaged
 
@@ -32,6 +33,43 @@ class ArchiveView(Archive):
         if key not in self._cuts:
             self._cuts[key] = super().cut(series, number, merged=merged)
         return self._cuts[key]
+
+    def cluster_at(self, time_ms: int | None = None) -> ClusterManifest:
+        """A damaged manifest is replaced by one without credentials, limits and settings, so that it hides no data."""
+        try:
+            return super().cluster_at(time_ms)
+        except BackupDamaged:
+            if self._substitute is None:
+                raise
+            return self._substitute
+
+    def cluster_damage(self, time_ms: int | None = None) -> str:
+        """Why `cluster_at` returns a substitute for that time, if it does."""
+        try:
+            super().cluster_at(time_ms)
+        except BackupDamaged as error:
+            return str(error)
+        return ""
+
+    @cached_property
+    def _substitute(self) -> ClusterManifest | None:
+        """Takes the archive's id from the first keyspace whose newest manifest is intact."""
+        for series in map(self.series, self.series_ids()):
+            with suppress(BackupDamaged):
+                cut = self._read(cut_name(series.id, series.last), Cut)
+                return ClusterManifest(
+                    format=cut.format,
+                    archive=cut.archive,
+                    time_ms=0,
+                    number=1,
+                    previous="",
+                    follower="",
+                    interval_ms=0,
+                    retain_ms=0,
+                    only=(cut.keyspace.name,),
+                    cluster=cut.keyspace.cluster,
+                )
+        return None
 
     def spans(self) -> list[Span]:
         if self._spans is None:

@@ -174,6 +174,21 @@ def test_damage_stops_a_restore_before_any_request_but_spares_other_keyspaces(ct
         path.write_bytes(intact)
 
 
+@pytest.mark.parametrize("manifests", [1, 2])
+def test_a_damaged_cluster_manifest_stops_only_a_whole_restore(ctl, offline, made, manifests):
+    made.keyspace("a", 1).add({b"k": b"1"})
+    if manifests == 2:
+        made.set_cluster(NOW_MS + 1, settings={"rebalance": False})
+    name = cuts.cut_name(cuts.CLUSTER, manifests)
+    Path("arc", name).write_bytes(b"{")
+    error = offline.error("restore", "arc", exit_code=1)
+    assert f"DAMAGED: {name}" in error and "--only restores the data" in error
+    assert name in offline("archive", "verify", "arc", "-o", "json", exit_code=1).stdout
+    assert name in offline("archive", "list", "arc", exit_code=1).stderr
+    for time in (), ("--at", at(1)):
+        assert ctl.json("restore", "arc", "--only", "a", "--as", next(NAMES), *time)["records"] == 1
+
+
 @pytest.mark.parametrize(("lost", "time"), [([1], ("--at", at(1))), ([2, 3], ()), ([1, 2, 3], ())])
 def test_missing_manifests_do_not_silently_drop_a_keyspace_or_its_newest_cuts(offline, made, lost, time):
     made.keyspace("a", 1).add()

@@ -208,8 +208,9 @@ async def list_command(target: Target, storage: Storage, url: str) -> None:
         print_json({"keyspaces": _keyspaces_json(spans)})
     else:
         _print_spans(spans)
-    if damage := view.damage_at(0) + [span.gap.reason for span in spans if span.gap and span.gap.to_ms is None]:
-        raise CommandFailed("DAMAGED", damage[0], hint="kvctl archive verify shows all damage")
+    endless = [span.gap.reason for span in spans if span.gap and span.gap.to_ms is None]
+    if damage := next(iter(view.damage_at(0) + endless), "") or await in_daemon_thread(view.cluster_damage):
+        raise CommandFailed("DAMAGED", damage, hint="kvctl archive verify shows all damage")
 
 
 def _print_spans(spans: list[Span]) -> None:

@@ -65,6 +65,10 @@ def archive_source(url: str, store: Store, time_ms: int | None, selection: Selec
         chains = _resolve(archive, time_ms, selection.only)
     except NoArchive:
         raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
+    # An older manifest is no replacement: it could restore a revoked credential.
+    if not selection.only and (damage := archive.cluster_damage(time_ms)):
+        hint = "credentials, limits and settings cannot be read; --only restores the data of keyspaces"
+        raise CommandFailed("DAMAGED", damage, hint=hint)
     cluster = archive.cluster_at(time_ms)
     manifest = selection.of(_manifest(cluster, chains))
     in_use: list[Merge] = []
