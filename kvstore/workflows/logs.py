@@ -1,0 +1,76 @@
+"""The logger of workflow and step code, and the worker's log of failures.
+
+Invariant: a failure is logged by the worker in which it happens. A replay only reads it, and logs nothing.
+Invariant: messages quote ids, names and error texts, so that no formatter lets them begin a line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import MutableMapping
+from typing import Any
+
+from kvstore.runs.records import Entry, Failure, Run
+
+log = logging.getLogger("kvstore.workflows.worker")
+_application = logging.getLogger("kvstore.workflows.run")
+
+
+def is_replaying() -> bool:
+    """Whether the caller is workflow code that repeats an earlier execution, or is being unloaded."""
+    return getattr(asyncio._get_running_loop(), "replaying", False)
+
+
+def fields(run_id: str, workflow: str, step: str = "", attempt: int = 0) -> dict[str, str | int]:
+    run: dict[str, str | int] = {"run_id": run_id, "workflow": workflow}
+    return run | {"step": step, "attempt": attempt} if attempt else run
+
+
+class RunLogger(logging.LoggerAdapter[logging.Logger]):
+    def __init__(self, extra: dict[str, str | int]) -> None:
+        super().__init__(_application, extra)
+
+    def isEnabledFor(self, level: int) -> bool:
+        return not is_replaying() and super().isEnabledFor(level)
+
+    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        kwargs["extra"] = {**(self.extra or {}), **(kwargs.get("extra") or {})}
+        return msg, kwargs
+
+
+def attempt_failed(run: Run, entry: Entry, error: BaseException) -> None:
+    assert entry.error is not None
+    again = entry.status == "waiting"
+    log.log(
+        logging.WARNING if again else logging.ERROR,
+        "%s %r of run %r failed in attempt %d, and %s: %s",
+        entry.kind,
+        entry.name,
+        run.id,
+        entry.attempts,
+        "will be retried" if again else "will not be retried",
+        _quoted(entry.error),
+        exc_info=error,
+        extra=fields(run.id, run.name, entry.name, entry.attempts) | {"error_type": entry.error.type},
+    )
+
+
+def run_stopped(
+    run: Run, status: str, failure: Failure, error: BaseException | None = None, origin: Entry | None = None
+) -> None:
+    """Call this once the status is stored. `origin` is the journal entry whose failure ended the run."""
+    step = (origin.name, origin.attempts) if origin else ("", 0)
+    log.error(
+        "run %r of workflow %r %s: %s",
+        run.id,
+        run.name,
+        status if status == "failed" else f"was {status}",
+        _quoted(failure),
+        exc_info=error,
+        extra=fields(run.id, run.name, *step) | {"status": status, "error_type": failure.type},
+    )
+
+
+def _quoted(failure: Failure) -> str:
+    return f"{repr(failure.type)[1:-1]}({failure.message!r})"
