@@ -70,6 +70,7 @@ class Run(Record, frozen=True):
     parent: Parent | None = None
     deleting: bool = False  # a deletion of several transactions has begun
     rules: int = 0  # until the journal has entries: see rules.py
+    trace: str = ""  # see traces.py. If a 0.3.0 client drops it, the run continues in a new trace
 
 
 class Entry(Record, frozen=True):

@@ -6,9 +6,9 @@ import asyncio
 import contextvars
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,12 +16,15 @@ from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthen
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
-from kvstore.workflows import failures
+from kvstore.workflows import failures, logs, tracing
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.replay import Call
+from kvstore.workflows.variables import within
+
+E = TypeVar("E", Entry, Entry | None)
 
 BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
@@ -50,9 +53,29 @@ class Attempt:
         if last is not None:
             self._entry = replace(self._entry, error=last.error)
         run = journal.run
-        self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number)
+        self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number, step=call.name)
+        self._variables = call.variables
+        self._span: Any = None
 
     async def run(self, executor: Executor | None) -> Entry:
+        return await within(self._variables, self._traced(self._run(executor)))
+
+    async def commit(self) -> Entry | None:
+        """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
+        return await within(self._variables, self._traced(self._commit()))
+
+    async def _traced(self, work: Coroutine[Any, Any, E]) -> E:
+        run, entry, outcome = self._journal.run, self._entry, "interrupted"
+        fields = logs.fields(run.id, run.name, entry.name, entry.attempts)
+        self._span = tracing.begin_attempt(f"{entry.kind} {entry.name}", fields)
+        try:
+            if (result := await work) is not None:
+                outcome = "retried" if result.status == "waiting" else result.status
+            return result
+        finally:
+            tracing.end(self._span, outcome)
+
+    async def _run(self, executor: Executor | None) -> Entry:
         try:
             return await self._invoke(self._step.timeout, executor)
         except Lost:
@@ -60,8 +83,7 @@ class Attempt:
         except Exception as error:
             return self._failed(error)
 
-    async def commit(self) -> Entry | None:
-        """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
+    async def _commit(self) -> Entry | None:
         journal, limit = self._journal, self._step.timeout or TRANSACTION_SECONDS
         for _ in range(2):  # an outage may have used up most of the first try's time
             try:
@@ -142,6 +164,13 @@ class Attempt:
         return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
 
     def _failed(self, error: Exception) -> Entry:
+        entry = self._after_failure(error)
+        assert entry.error is not None
+        tracing.fail(self._span, entry.error)
+        logs.attempt_failed(self._journal.run, entry, error)
+        return entry
+
+    def _after_failure(self, error: Exception) -> Entry:
         step, entry = self._step, replace(self._entry, error=Failure.of(error))
         if entry.attempts > step.retries or isinstance(error, (PayloadError, *step.no_retry)):
             return replace(entry, status="failed", value=failures.store(error))

@@ -19,7 +19,7 @@ from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.records import Run, Status, decode
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
-from kvstore.workflows import payload
+from kvstore.workflows import payload, tracing
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
 
@@ -48,7 +48,8 @@ class Workflows(Recipe[C]):
         """
         run, arguments = self._prepare(workflow, args, id)
         try:
-            await self._create(kv, run, arguments)
+            with tracing.starting(run) as run:
+                await self._create(kv, run, arguments)
         except KVError as error:
             if error.definite:
                 raise
@@ -71,6 +72,7 @@ class Workflows(Recipe[C]):
         if not isinstance(txn, Transaction | SyncTransaction):
             raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
         run, arguments = self._prepare(workflow, args, id)
+        run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
         def write(existing: bytes | None) -> str:
             if existing is not None:

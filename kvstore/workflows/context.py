@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvstore.runs.records import Run
+from kvstore.workflows import logs
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +17,17 @@ class RunContext:
     workflow: str
     idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
+    step: str = field(default="", kw_only=True)  # in a step: its name
+
+    @property
+    def logger(self) -> logging.LoggerAdapter[logging.Logger]:
+        """Adds the run's fields to each record, and drops the records of workflow code while it is `replaying`."""
+        return logs.RunLogger(logs.fields(self.run_id, self.workflow, self.step, self.attempt))
+
+    @property
+    def replaying(self) -> bool:
+        """Whether workflow code repeats an earlier execution, or is being unloaded. It must not affect any call."""
+        return logs.is_replaying()
 
 
 CURRENT: ContextVar[RunContext | None] = ContextVar("workflow run", default=None)

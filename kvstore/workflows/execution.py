@@ -23,7 +23,7 @@ from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
 from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.runs.rules import GUARD, guard
-from kvstore.workflows import payload
+from kvstore.workflows import logs, payload, tracing
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
@@ -207,6 +207,7 @@ class Execution:
                 child = transitions.new_run(
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
+                child = call.variables.run(tracing.child_of, run, child)
                 journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
@@ -293,7 +294,7 @@ class Execution:
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
         if self._replay.outcome is not None:
-            return await self._finish(self._replay.outcome)
+            return await self._finish(self._replay.outcome, self._replay.error)
         until = self._next_time()
         if not self._running:
             now = journal.now()
@@ -373,7 +374,7 @@ class Execution:
         with suppress(RunNotFound, RunConflict):
             await self._journal.persist(lambda: control.cancel(self._kv, child_id, now=self._journal.now()))
 
-    async def _finish(self, outcome: Outcome) -> str:
+    async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> str:
         journal, run, retention = self._journal, self._run, self._workflow.retention
         status, result, error = outcome
         self.finishing = True
@@ -386,6 +387,8 @@ class Execution:
             plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
             if await journal.leave(plan, status):
                 self.stored = outcome
+                if error is not None:
+                    self._report_stop(status, error, raised)
                 return status
 
     async def _pause(self, error: Exception) -> str:
@@ -397,6 +400,11 @@ class Execution:
                 if (entry.kind, entry.status) == ("child", "waiting"):
                     await self._cancel_child(entry.ref)
             failure = replace(failure, message=f"compensations were skipped, because {failure.message}")
-            return await self._finish(Outcome("cancelled", error=failure))
+            return await self._finish(Outcome("cancelled", error=failure), error)
         await journal.leave(transitions.pause(self._run, journal.now(), failure), "paused")
+        self._report_stop("paused", failure, error)
         return "paused"
+
+    def _report_stop(self, status: str, failure: Failure, raised: BaseException | None) -> None:
+        tracing.fail_execution(failure)
+        logs.run_stopped(self._run, status, failure, raised, self._journal.entries.get(failure.position))

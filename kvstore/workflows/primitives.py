@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
+from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, ParamSpec, TypeVar, overload
 
@@ -12,6 +12,7 @@ from kvstore.runs.keys import escape_name
 from kvstore.workflows import payload
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.replay import running
+from kvstore.workflows.variables import within
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -58,4 +59,5 @@ def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None
     # Report wrong arguments now, rather than when the compensation is needed.
     inspect.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
     invocation = Invocation(undo, args, kwargs).copy()
-    running("compensate()").compensations.append(functools.partial(undo.perform, "compensation", invocation))
+    variables = copy_context()
+    running("compensate()").compensations.append(lambda: within(variables, undo.perform("compensation", invocation)))

@@ -13,7 +13,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.errors import NonDeterminism
 from kvstore.workflows.scheduler import Scheduler, Unloaded
+from kvstore.workflows.variables import detach_decimal
 
 STEPS = ("step", "compensation")
 ADVICE = "Restore the code, or guard the change with patched() or a new version, and then retry the run"
@@ -38,6 +39,7 @@ class Call:
     request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
     future: asyncio.Future[Entry]
     after: int  # see Entry
+    variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
 class Outcome(NamedTuple):
@@ -72,6 +74,8 @@ class Replay(Scheduler):
         self.returned = False  # the function has ended, so the run can no longer be cancelled
         self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
         self.outcome: Outcome | None = None
+        self.error: BaseException | None = None  # behind the outcome, for the log
+        self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
         self.rules = rules_of(run, entries)
         self.required = ""  # why older workers must not continue the run
         self._run = run
@@ -85,6 +89,10 @@ class Replay(Scheduler):
         self._time = run.created_at
         self._timed_out = False
 
+    @property
+    def replaying(self) -> bool:
+        return self._repeating or self._unloaded or self.problem is not None
+
     def start(self, body: Callable[[], Awaitable[bytes]]) -> None:
         """Run the code up to the end of the journal. Raises NonDeterminism or CannotContinue."""
         with self.entered():
@@ -95,6 +103,7 @@ class Replay(Scheduler):
             self.deliver(entry)
         if self._unreached:
             raise self._missing(next(iter(self._unreached.values())))
+        self._repeating = False
 
     def deliver(self, entry: Entry) -> None:
         self._order = entry.order
@@ -120,6 +129,7 @@ class Replay(Scheduler):
         for held in (self.pending, self.issued, self.abandoned, self.compensations, self._branches, self._origins):
             held.clear()
         vars(self).pop("_main", None)
+        self.error = None
 
     def call(self, kind: str, name: str, request: Any = None) -> asyncio.Future[Entry]:
         future = self.create_future()
@@ -206,6 +216,7 @@ class Replay(Scheduler):
         return NonDeterminism(f"{found}, but the code {instead}. {ADVICE}")
 
     async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
+        detach_decimal()
         CURRENT.set(RunContext(self._run.id, self._run.name))
         try:
             outcome = Outcome("completed", await body())
@@ -244,6 +255,7 @@ class Replay(Scheduler):
             await asyncio.wait(ending or others)
 
     def _failure(self, error: BaseException) -> Failure:
+        self.error = error
         causes = [error, error.__cause__, error.__context__]
         if isinstance(error, BaseExceptionGroup):
             causes += error.exceptions

@@ -15,8 +15,9 @@ from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
 from kvstore.runs.records import Failure, Run
 from kvstore.runs.store import find, scan
+from kvstore.workflows import logs
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.worker_tasks import Retrier, log, now_ms
+from kvstore.workflows.worker_tasks import Retrier, now_ms
 
 CRASHES_MAX = 6  # in a row, without a journal write
 CRASHES_WITHOUT_DELAY = 2
@@ -85,7 +86,7 @@ class Recovery:
             self._metrics.recovered.inc()
             if new.error:
                 self._metrics.executions.labels(run.name, "paused").inc()
-                log.error("paused run %r: %s", run.id, new.error.message)
+                logs.run_stopped(run, "paused", new.error)
 
     async def _progressed(self, run: Run) -> bool:
         keys = RunKeys(run.id)

@@ -20,13 +20,14 @@ from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run
+from kvstore.workflows import logs, tracing
 from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_recovery import Recovery, delete_orphan
-from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, log, now_ms
+from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
 
 CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately
 
@@ -155,6 +156,7 @@ class Runner:
 
     async def _execute(self, claim: _Claim, items: list[Item] | None) -> None:
         run, metrics, outcome = claim.run, self._metrics, "lost"
+        run, span = tracing.begin_execution(run)
         metrics.running.inc()
         try:
             claim.execution = Execution(
@@ -173,10 +175,14 @@ class Runner:
             if isinstance(error, KVError) and not isinstance(error, Invalid | TooLarge):
                 await asyncio.sleep(RETRY_SECONDS_MAX)  # the next owner would probably be refused too
                 raise
-            log.exception("cannot execute run %r", run.id)
-            if (await self._kv.txn(*transitions.pause(run, now_ms(self._kv), Failure.of(error)))).failed is None:
-                outcome = "paused"
+            tracing.fail(span, failure := Failure.of(error))
+            try:
+                if (await self._kv.txn(*transitions.pause(run, now_ms(self._kv), failure))).failed is None:
+                    outcome = "paused"
+            finally:
+                logs.run_stopped(run, "paused" if outcome == "paused" else "abandoned", failure, error)
         finally:
+            tracing.end(span, outcome)
             metrics.running.dec()
             metrics.executions.labels(run.name, outcome).inc()
 
