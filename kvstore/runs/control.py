@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from kvstore.base.errors import TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
 from kvstore.runs.errors import RunConflict, UnreadableRecord
+from kvstore.runs.generations import Seen
 from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.runs.records import FINISHED, Message, Run, decode, encode
 from kvstore.runs.retry import plan_retry
 from kvstore.runs.store import Store, find, require
-from kvstore.runs.transitions import Plan, Stored, create, deliver, move, stored_keys, with_status
+from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, move, stored_keys, with_status
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
@@ -53,20 +54,21 @@ async def signal(store: Store, run_id: str, name: str, value: bytes, *, signal_i
     _check_size("signal", value, SIGNAL_BYTES_MAX)
     keys = RunKeys(run_id)
     key = keys.signal(signal_id)
-    admit = Plan(
-        [Compare(key, "version", "==", 0), Compare(keys.signals, "version", "<", SIGNALS_MAX)],
-        [Put(0, keys.signals, b"")],
-    )
+    new = Plan([Compare(key, "version", "==", 0)], [])
     for _ in _attempts(run_id):
         stored = await require(store, run_id)
+        if stored.run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):
+            return False
         if stored.run.status in FINISHED:
             if await store.get_record(key):
                 return False
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
-        done = await store.txn(*admit | deliver(stored, Message("signal", now, signal_id, name, value)), [])
-        if done.failed == 1:
+        limit = SIGNALS_MAX + stored.run.signals_read
+        counted = Plan([Compare(keys.signals, "version", "<", limit)], [Put(0, keys.signals, b"")])
+        done = await store.txn(*new | deliver(stored, Message("signal", now, signal_id, name, value)) | counted, [])
+        if done.failed == 2:
             raise TooLarge(f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals")
-        if done.failed != 2:
+        if done.failed != 1:
             break
     return done.failed is None
 
@@ -159,7 +161,7 @@ def _delete_group(keys: RunKeys) -> DeleteRange:
 
 
 def _unindex(keys: RunKeys, run: Run) -> list[TxnOperation]:
-    return [Delete(0, key) for key in (*stored_keys(run), keys.started(run.created_at))]
+    return [Delete(0, key) for key in (*stored_keys(run), *index_keys(keys, run))]
 
 
 async def _cancel_in_parent(store: Store, run: Run, now: int) -> Plan:

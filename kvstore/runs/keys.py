@@ -3,20 +3,25 @@
 workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
 workflows/PP/run/{ID}/input         payload: the list of arguments
 workflows/PP/run/{ID}/journal/POS   Entry
+workflows/PP/run/{ID}/leftovers     empty; keys of the previous generation remain
 workflows/PP/run/{ID}/owner         Owner, while the run is running
+workflows/PP/run/{ID}/published/N   Published, under the name N
 workflows/PP/run/{ID}/record        Run
 workflows/PP/run/{ID}/result        payload
+workflows/PP/run/{ID}/seen          the last signals that earlier generations read
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
 workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
 workflows/PP/held/WORKER/ID         empty; rewritten to notify the owner of a message
 workflows/PP/expiry/TIME/ID         empty; the finished run may be deleted from TIME on
 workflows/PP/started/TIME/ID        the workflow's name, for listing
+workflows/PP/tag/DIGEST/TIME/ID     the same, for the runs with one tag
 workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 import zlib
 from urllib.parse import unquote
@@ -30,7 +35,7 @@ WORKERS = ROOT + b"workers/"
 PARTITIONS = 16
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
-_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+/[^/]+|expiry|started)/(\d{14})/([^/]+)")
+_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+/[^/]+|expiry|started|tag/[^/]+)/(\d{14})/([^/]+)")
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -80,12 +85,16 @@ def started_prefix(partition: int) -> bytes:
     return b"%s%02d/started/" % (ROOT, partition)
 
 
+def tag_prefix(partition: int, name: str, value: str) -> bytes:
+    return b"%s%02d/tag/%s/" % (ROOT, partition, hashlib.sha256(f"{name}={value}".encode()).hexdigest()[:32].encode())
+
+
 def worker_key(worker: str) -> bytes:
     return WORKERS + escape(worker, "worker id")
 
 
 def parse_timed(key: bytes) -> tuple[int, str] | None:
-    """The time and run id of a due, expiry or started key. None for a foreign key."""
+    """The time and run id of a due, expiry, started or tag key. None for a foreign key."""
     if (match := _TIMED.fullmatch(key)) and (run_id := unescape(match[2])):
         return int(match[1]), run_id
     return None
@@ -110,9 +119,12 @@ class RunKeys:
         self.children = self.inbox + b"child/"
         self.input = prefix + b"input"
         self.journal = prefix + b"journal/"
+        self.leftovers = prefix + b"leftovers"
         self.owner = prefix + b"owner"
+        self.publications = prefix + b"published/"
         self.record = prefix + b"record"
         self.result = prefix + b"result"
+        self.seen = prefix + b"seen"
         self.signals = prefix + b"signals"
         self.wake = prefix + b"wake"
 
@@ -128,11 +140,17 @@ class RunKeys:
     def due(self, name: str, version: int | None, time: int) -> bytes:
         return due_prefix(self.partition, name, version) + stamp(time) + b"/" + self._id
 
+    def published(self, name: str) -> bytes:
+        return self.publications + escape_name(name, "published value's name")
+
     def held(self, worker: str) -> bytes:
         return held_prefix(self.partition, worker) + self._id
 
     def expiry(self, time: int) -> bytes:
         return expiry_prefix(self.partition) + stamp(time) + b"/" + self._id
+
+    def tagged(self, name: str, value: str, time: int) -> bytes:
+        return tag_prefix(self.partition, name, value) + stamp(time) + b"/" + self._id
 
     def started(self, time: int) -> bytes:
         return started_prefix(self.partition) + stamp(time) + b"/" + self._id

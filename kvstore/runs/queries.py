@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import asdict
@@ -14,35 +15,50 @@ from kvstore.base.limits import MIB
 from kvstore.operations import Item
 from kvstore.runs import keys as layout
 from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
-from kvstore.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
+from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, WorkerInfo, try_decode
 from kvstore.runs.rules import GUARD
 from kvstore.runs.store import Store, find, require, scan
+from kvstore.runs.tags import checked_tags
+from kvstore.runs.transitions import index_keys
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
 
-DESCRIBE_BYTES_MAX = 4 * MIB  # of the journal, and again of the inbox
+DESCRIBE_BYTES_MAX = 4 * MIB  # each of the journal, the inbox and the published values
 LIST_ROUNDS_MAX = 4
 ROUND_KEYS = 64  # per partition
-_PREFIX_BYTES = len(layout.started_prefix(0))
 
 
 async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None], Any] = value_of) -> RunDetail:
     """Raises RunNotFound. The timeline of an unfinished run may be newer than its status."""
     run, keys = (await require(store, run_id)).run, RunKeys(run_id)
-    arguments, result, (journal, whole_journal), (inbox, whole_inbox) = await asyncio.gather(
+    leftover = await _leftovers(store, keys) if run.generation else None
+    (
+        arguments,
+        result,
+        (journal, whole_journal),
+        (inbox, whole_inbox),
+        (published, all_published),
+    ) = await asyncio.gather(
         store.get_record(keys.input),
         store.get_record(keys.result),
-        _read(store, keys.journal, Entry),
-        _read(store, keys.inbox, Message),
+        _read(store, keys.journal, Entry, leftover),
+        _read(store, keys.inbox, Message, leftover),
+        _read(store, keys.publications, Published, leftover),
     )
-    consumed = {entry.ref for entry in journal if entry.kind == "signal"}
+    consumed = {entry.ref for entry in journal.values() if entry.kind == "signal"}
     return RunDetail(
         **asdict(info_of(run)),
         input=decode(arguments.value) if arguments else None,
         result=decode(result.value) if result and run.status == "completed" else None,
-        cancel_requested=any(message.kind == "cancel" for message in inbox),
-        timeline=_timeline(journal, decode),
+        published={
+            name: decode(published[key].value)
+            for key in sorted(published)
+            if (name := layout.unescape(key.removeprefix(keys.publications)))
+        },
+        cancel_requested=any(message.kind == "cancel" for message in inbox.values()),
+        timeline=_timeline(journal.values(), decode),
         signals=[
             SignalInfo(
                 id=one.id,
@@ -51,23 +67,31 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
                 value=decode(one.value),
                 consumed=one.id in consumed,
             )
-            for one in inbox
+            for one in inbox.values()
             if one.kind == "signal"
         ],
-        truncated=not (whole_journal and whole_inbox),
+        truncated=not (whole_journal and whole_inbox and all_published),
     )
 
 
-async def _read(store: Store, prefix: bytes, kind: type[R]) -> tuple[list[R], bool]:
-    """The records in order of creation, and whether these are all."""
+async def _leftovers(store: Store, keys: RunKeys) -> Callable[[bytes], bool] | None:
+    marker, seen = await asyncio.gather(store.get_record(keys.leftovers), store.get_record(keys.seen))
+    return leftover_test(keys, seen.value if seen else None) if marker else None
+
+
+async def _read(
+    store: Store, prefix: bytes, kind: type[R], leftover: Callable[[bytes], bool] | None
+) -> tuple[dict[bytes, R], bool]:
+    """The records by key in order of creation, and whether these are all."""
     items: list[Item] = []
     size = 0
     async for item in scan(store, prefix):
         if (size := size + len(item.key) + len(item.value)) > DESCRIBE_BYTES_MAX:
             break
-        items.append(item)
+        if not (leftover and leftover(item.key)):
+            items.append(item)
     items.sort(key=lambda item: item.create_revision)
-    records = [record for item in items if (record := try_decode(kind, item.value))]
+    records = {item.key: record for item in items if (record := try_decode(kind, item.value))}
     return records, size <= DESCRIBE_BYTES_MAX and len(records) == len(items)
 
 
@@ -92,7 +116,13 @@ def _timeline(journal: Iterable[Entry], decode: Callable[[bytes | None], Any]) -
 
 
 async def list_runs(
-    store: Store, *, status: str | None = None, name: str | None = None, limit: int = 100, cursor: str | None = None
+    store: Store,
+    *,
+    status: str | None = None,
+    name: str | None = None,
+    tags: Mapping[str, str] | None = None,
+    limit: int = 100,
+    cursor: str | None = None,
 ) -> RunPage:
     """One page, newest first. It examines about 4,000 runs at most, so a filter can leave it short or empty."""
     if status is not None and status not in STATUSES:
@@ -101,37 +131,57 @@ async def list_runs(
         layout.escape_name(name)
     if not isinstance(limit, int) or not 0 < limit <= LIST_RUNS_MAX:
         raise Invalid(f"a page must have 1 to {LIST_RUNS_MAX} runs")
+    tags = checked_tags(tags)
     before = _parse_cursor(cursor) if cursor else b""
     runs: list[RunInfo] = []
     for _ in range(LIST_ROUNDS_MAX):
-        items, before = await _newest(store, before)
+        items, before = await _candidates(store, tags, before)
         items = [item for item in items if name is None or item.value == name.encode()]
         while items:
             count = 256 if status else min(256, limit - len(runs))
             batch, items = items[:count], items[count:]
             for item, run in zip(batch, await asyncio.gather(*(_indexed(store, one) for one in batch)), strict=True):
-                if run and status in (None, run.status):
+                if run and status in (None, run.status) and tags.items() <= run.tags.items():
                     runs.append(info_of(run))
                 if len(runs) == limit:
                     more = before or items or item is not batch[-1]
-                    return RunPage(runs, _cursor(item.key[_PREFIX_BYTES:]) if more else None)
+                    return RunPage(runs, _cursor(_place(item)) if more else None)
         if not before:
             return RunPage(runs, None)
     return RunPage(runs, _cursor(before))
 
 
-async def _newest(store: Store, before: bytes) -> tuple[list[Item], bytes]:
+async def _candidates(store: Store, tags: dict[str, str], before: bytes) -> tuple[list[Item], bytes]:
+    """As `_newest`. It follows the index of the rarest tag, and drops what the other indexes rule out."""
+    if not tags:
+        return await _newest(store, layout.started_prefix, before)
+    indexes = [partial(layout.tag_prefix, name=name, value=value) for name, value in tags.items()]
+    read = await asyncio.gather(*(_newest(store, index, before) for index in indexes))
+    (items, floor), *others = sorted(read, key=lambda one: one[1])
+    for other, covered in others:
+        places = {_place(item) for item in other}
+        items = [item for item in items if _place(item) < covered or _place(item) in places]
+    return items, floor
+
+
+async def _newest(store: Store, index: Callable[[int], bytes], before: bytes) -> tuple[list[Item], bytes]:
     """Merge one page of each partition's index. Return the items and the next `before`, which is empty at the end."""
     pages = await asyncio.gather(
         *(
             store.scan_page(start=one, end=one + before if before else prefix_end(one), limit=ROUND_KEYS, reverse=True)
-            for one in map(layout.started_prefix, range(layout.PARTITIONS))
+            for one in map(index, range(layout.PARTITIONS))
         )
     )
     # Below the highest cursor, some partition has unread keys.
-    floor = max((page.cursor or b"")[_PREFIX_BYTES:] for page in pages)
-    items = [item for page in pages for item in page.items if item.key[_PREFIX_BYTES:] >= floor]
-    return sorted(items, key=lambda item: item.key[_PREFIX_BYTES:], reverse=True), floor
+    skip = len(index(0))
+    floor = max((page.cursor or b"")[skip:] for page in pages)
+    items = [item for page in pages for item in page.items if item.key[skip:] >= floor and layout.parse_timed(item.key)]
+    return sorted(items, key=_place, reverse=True), floor
+
+
+def _place(item: Item) -> bytes:
+    """TIME/ID, which is the same in every index."""
+    return b"/".join(item.key.rsplit(b"/", 2)[1:])
 
 
 async def _indexed(store: Store, item: Item) -> Run | None:
@@ -139,7 +189,7 @@ async def _indexed(store: Store, item: Item) -> Run | None:
         stored = await find(store, parsed[1]) if (parsed := layout.parse_timed(item.key)) else None
     except UnreadableRecord:
         return None
-    if stored is None or stored.run.deleting or RunKeys(stored.run.id).started(stored.run.created_at) != item.key:
+    if stored is None or stored.run.deleting or item.key not in index_keys(RunKeys(stored.run.id), stored.run):
         return None
     return stored.run
 

@@ -70,6 +70,10 @@ class Run(Record, frozen=True):
     parent: Parent | None = None
     deleting: bool = False  # a deletion of several transactions has begun
     rules: int = 0  # until the journal has entries: see rules.py
+    tags: dict[str, str] = {}
+    generation: int = 0  # how often the run has continued as new
+    continued_at: Time | None = None  # when it last did
+    signals_read: int = 0  # by earlier generations
     trace: str = ""  # see traces.py. If a 0.3.0 client drops it, the run continues in a new trace
 
 
@@ -101,6 +105,11 @@ class Message(Record, frozen=True):
     name: str = ""  # a signal's name, a child's final status, or the run's status when it was asked to cancel
     value: bytes | None = None  # a payload
     error: Failure | None = None
+
+
+class Published(Record, frozen=True):
+    value: bytes  # a payload
+    stamp: tuple[int, int, int]  # the run's generation and retries, and the order of the last outcome before it
 
 
 class Owner(Record, frozen=True):

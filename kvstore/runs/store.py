@@ -8,6 +8,7 @@ from typing import Protocol
 
 from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
+from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Entry, Message, decode
 from kvstore.runs.transitions import Stored
@@ -69,7 +70,7 @@ class Contents:
     def of(cls, keys: RunKeys, items: Iterable[Item]) -> Contents:
         """Raises UnreadableRecord."""
         contents = cls()
-        for item in sorted(items, key=lambda item: item.create_revision):
+        for item in sorted(without_leftovers(keys, items), key=lambda item: item.create_revision):
             if item.key.startswith(keys.journal):
                 entry = decode(Entry, item.value)
                 contents.journal[entry.position] = entry
@@ -80,6 +81,15 @@ class Contents:
             elif item.key == keys.owner:
                 contents.owner = item
         return contents
+
+
+def without_leftovers(keys: RunKeys, items: Iterable[Item]) -> list[Item]:
+    """The items of a run's key group, except those of its previous generation."""
+    items = list(items)
+    if not any(item.key == keys.leftovers for item in items):
+        return items
+    leftover = leftover_test(keys, next((item.value for item in items if item.key == keys.seen), None))
+    return [item for item in items if item.key != keys.leftovers and not leftover(item.key)]
 
 
 async def read_inbox(

@@ -61,6 +61,11 @@ def stored_keys(run: Run) -> dict[bytes, bytes]:
     return values
 
 
+def index_keys(keys: RunKeys, run: Run) -> list[bytes]:
+    """The keys by which the run is listed. They never change."""
+    return [keys.started(run.created_at), *(keys.tagged(*tag, run.created_at) for tag in run.tags.items())]
+
+
 def move(old: Run | None, new: Run) -> list[TxnOperation]:
     before, after = stored_keys(old) if old else {}, stored_keys(new)
     return [
@@ -102,9 +107,10 @@ def new_run(
 def create(run: Run, arguments: bytes) -> Plan:
     """Fails if the id is in use. All operations are Puts."""
     keys = RunKeys(run.id)
+    index = [Put(0, key, run.name.encode()) for key in index_keys(keys, run)]
     return Plan(
         [Compare(keys.record, "version", "==", 0)],
-        [*move(None, run), Put(0, keys.input, arguments), Put(0, keys.started(run.created_at), run.name.encode())],
+        [*move(None, run), Put(0, keys.input, arguments), *index],
     )
 
 

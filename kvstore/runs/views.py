@@ -30,6 +30,8 @@ class RunInfo(msgspec.Struct, kw_only=True):
     retries: int
     parent: str | None
     error: Failure | None
+    tags: dict[str, str] = {}
+    generation: int = 0  # how often the run has continued as new
 
 
 class TimelineEntry(msgspec.Struct, kw_only=True):
@@ -57,10 +59,11 @@ class SignalInfo(msgspec.Struct, kw_only=True):
 class RunDetail(RunInfo, kw_only=True):
     input: Any = None
     result: Any = None
+    published: dict[str, Any] = {}
     cancel_requested: bool = False
     timeline: list[TimelineEntry] = []
     signals: list[SignalInfo] = []
-    truncated: bool = False  # entries or signals were left out, because of their size or damage
+    truncated: bool = False  # entries, signals or published values were left out, because of their size or damage
 
 
 class RunPage(msgspec.Struct):
@@ -88,6 +91,8 @@ def info_of(run: Run) -> RunInfo:
         retries=run.retries,
         parent=run.parent.id if run.parent else None,
         error=run.error,
+        tags=run.tags,
+        generation=run.generation,
     )
 
 

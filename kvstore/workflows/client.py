@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import math
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, overload
 
@@ -110,10 +110,16 @@ class Workflows(Recipe[C]):
 
     @bridged
     async def list(
-        self, kv: Client, *, status: Status | None = None, name: str | None = None, limit: int | None = None
+        self,
+        kv: Client,
+        *,
+        status: Status | None = None,
+        name: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        limit: int | None = None,
     ) -> builtins.list[RunInfo]:
-        """Return the matching runs, newest first. The list is not a snapshot."""
-        return (await collect(kv, status, name, limit)).runs
+        """Return the matching runs, newest first. A run must have all `tags`, which are indexed. It is no snapshot."""
+        return (await collect(kv, status, name, limit, tags=tags)).runs
 
     @bridged
     async def list_page(
@@ -122,11 +128,12 @@ class Workflows(Recipe[C]):
         *,
         status: Status | None = None,
         name: str | None = None,
+        tags: Mapping[str, str] | None = None,
         limit: int = 100,
         cursor: str | None = None,
     ) -> RunPage:
         """Return one page of `list`, which may be empty. Continue with its `cursor` until that is None."""
-        return await queries.list_runs(kv, status=status, name=name, limit=limit, cursor=cursor)
+        return await queries.list_runs(kv, status=status, name=name, tags=tags, limit=limit, cursor=cursor)
 
     @bridged
     async def signal(self, kv: Client, id: str, name: str, value: Any = None, *, signal_id: str | None = None) -> bool:
@@ -197,7 +204,12 @@ class Workflows(Recipe[C]):
 
 
 async def collect(
-    kv: Client, status: str | None, name: str | None, limit: int | None, cursor: str | None = None
+    kv: Client,
+    status: str | None,
+    name: str | None,
+    limit: int | None,
+    cursor: str | None = None,
+    tags: Mapping[str, str] | None = None,
 ) -> RunPage:
     """Read pages until `limit` runs match, or none are left."""
     if limit is not None and limit < 1:
@@ -205,7 +217,7 @@ async def collect(
     runs: list[RunInfo] = []
     while True:
         size = LIST_RUNS_MAX if limit is None else min(LIST_RUNS_MAX, limit - len(runs))
-        page = await queries.list_runs(kv, status=status, name=name, limit=size, cursor=cursor)
+        page = await queries.list_runs(kv, status=status, name=name, tags=tags, limit=size, cursor=cursor)
         runs += page.runs
         if (cursor := page.cursor) is None or len(runs) == limit:
             return RunPage(runs, cursor)

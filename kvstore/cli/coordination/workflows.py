@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
-from kvstore.base.errors import KVError
+from kvstore.base.errors import Invalid, KVError
 from kvstore.cli import failure
 from kvstore.cli.coordination.workflows_text import print_run, print_runs, visible
 from kvstore.cli.failure import CommandFailed
@@ -18,12 +18,25 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.runs import queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.runs.records import STATUSES
+from kvstore.runs.tags import parse_tags
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.workflows.client import Workflows
 
 id_argument = click.argument("run_id", metavar="ID")
+
+
+def tag_option(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    def parse(_context: click.Context, _option: click.Parameter, texts: tuple[str, ...]) -> dict[str, str]:
+        try:
+            return parse_tags(texts)
+        except Invalid as error:
+            raise click.BadParameter(error.message) from None
+
+    return click.option(
+        "--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=parse, help=f"{text} Repeatable."
+    )
 
 
 def parse_json(text: str) -> list[Any]:
@@ -64,15 +77,18 @@ async def start(target: Target, name: str, run_id: str | None, arguments: list[A
 @workflows.command("list")
 @click.option("--status", type=click.Choice(STATUSES), help="Only runs with this status.")
 @click.option("--name", metavar="NAME", help="Only runs of this workflow.")
+@tag_option("Only runs with this tag.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="Maximum number of runs.")
 @click.option("--cursor", metavar="CURSOR", help="Continue an earlier list.")
 @kvctl_command
-async def list_runs(target: Target, status: str | None, name: str | None, limit: int, cursor: str | None) -> None:
+async def list_runs(
+    target: Target, status: str | None, name: str | None, tags: dict[str, str], limit: int, cursor: str | None
+) -> None:
     """List runs, newest first."""
     from kvstore.workflows.client import collect
 
     async with _connect(target) as (client, _):
-        page = await collect(client, status, name, limit, cursor)
+        page = await collect(client, status, name, limit, cursor, tags)
     if target.json:
         print_json(views.to_json(page))
         return

@@ -42,6 +42,8 @@ def print_run(run: views.RunDetail) -> None:
         "waiting for": run.waiting_for,
         "worker": run.worker,
         "parent": run.parent,
+        "tags": ", ".join(f"{name}={value}" for name, value in run.tags.items()),
+        "generation": run.generation,
         "started": _time(run.created_at),
         "wakes": _time(run.due_at) if run.status == "waiting" else "",
         "finished": _time(run.finished_at),
@@ -54,6 +56,9 @@ def print_run(run: views.RunDetail) -> None:
     for label, value in fields.items():
         if value:
             click.echo(f"{label:<13}{visible(str(value))}")
+    if run.published:
+        click.echo()
+        print_table(("PUBLISHED", "VALUE"), [(visible(name), _cell(_json(one))) for name, one in run.published.items()])
     if run.timeline:
         click.echo()
         print_table(("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "DETAIL"), map(_row, run.timeline))
