@@ -7,6 +7,7 @@ Invariant: this package uses only the names that kvstore.client exports.
 Invariant: time, randomness and ids come from the event loop or the client, so that recipes can be simulated.
 """
 
+from kvstore.recipes.consumer_loop import ConsumerLoop
 from kvstore.recipes.election import Election, Leader
 from kvstore.recipes.lock import Lock
 from kvstore.recipes.partition import ClaimLost, Message
@@ -17,6 +18,7 @@ from kvstore.recipes.view import View
 
 __all__ = [
     "ClaimLost",
+    "ConsumerLoop",
     "DeadLetter",
     "Election",
     "Leader",

@@ -40,6 +40,7 @@ class Consumer:
         self._avoided: dict[Partition, float] = {}
         self._watchers: dict[Partition, asyncio.Task[list[Entry]]] = {}
         self._turn = asyncio.Lock()  # a message wakes only the first idle caller
+        self._undoing: list[asyncio.Task[None]] = []
 
     async def claim(self, kv: Client, timeout: float | None, visibility: float) -> Message | None:
         now = asyncio.get_running_loop().time
@@ -53,7 +54,8 @@ class Consumer:
                     if not taking.done():
                         raise Unavailable("the claim got no response in time")
                 except BaseException:
-                    spawn(self._undo(kv, *choice, taking))
+                    self._undoing.append(undoing := spawn(self._undo(kv, *choice, taking)))
+                    undoing.add_done_callback(self._undoing.remove)
                     raise
                 try:
                     if message := taking.result():
@@ -65,6 +67,11 @@ class Consumer:
             return None
         finally:
             self._callers -= 1
+
+    async def undone(self) -> None:
+        """Wait until the claims whose callers have left are undone."""
+        while self._undoing:
+            await asyncio.wait(self._undoing)
 
     async def _find(self, kv: Client, deadline: float) -> Choice | None:
         """Try the partitions in turn. A caller that can wait leaves empty and failing ones to the watchers."""

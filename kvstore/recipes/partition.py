@@ -50,6 +50,23 @@ class Message:
     key: bytes = field(repr=False)
     token: int = field(repr=False)
     _due_key: bytes = field(repr=False)  # last known; every use checks it
+    _settling: bool = field(default=False, init=False, repr=False)  # ack or nack was called
+    _overdue: bool = field(default=False, init=False, repr=False)  # the claim is gone, or was not extended in time
+    _abandoned: bool = field(default=False, init=False, repr=False)  # the handler was told so, and may have given up
+
+    @property
+    def lost(self) -> bool:
+        """In a handler of `Queue.consume`, whether another consumer may have the message.
+
+        Once the handler has seen True, it stays so, and returning does not acknowledge the message.
+        """
+        if self._overdue:
+            self._abandoned = True
+        return self._abandoned
+
+    @property
+    def _deadline(self) -> float:
+        return int(self._due_key.rsplit(b"/", 2)[1], 16) / MICROSECONDS
 
     def _lost(self) -> ClaimLost:
         return ClaimLost(f"delivery {self.attempt} of message {self.id} was already settled, or has timed out")

@@ -6,9 +6,12 @@ Invariant: clocks decide only when a message is delivered. The claim key alone d
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import cast
 
 from kvstore.client import (
     Client,
@@ -27,6 +30,7 @@ from kvstore.client import (
 from kvstore.recipes.arguments import checked_count, checked_name, checked_seconds, checked_timeout, encoded
 from kvstore.recipes.bridge import C, Recipe, bridged, finish_in
 from kvstore.recipes.consumer import Consumer
+from kvstore.recipes.consumer_loop import ConsumerLoop, Handler, Source
 from kvstore.recipes.partition import (
     MESSAGE_ID,
     MICROSECONDS,
@@ -135,6 +139,14 @@ class Queue(Recipe[C]):
         marker = TimedPut(0, seen, id.encode(), round(self._dedup_window * 1_000))
         return (await _create(kv, marker, *puts)).decode()
 
+    def consume(self, handler: Handler, *, concurrency: int = 1, shutdown_timeout: float = 20) -> ConsumerLoop[C]:
+        """A context manager that calls `handler(message)` in the background, for up to `concurrency` messages at once.
+
+        A plain function runs in a thread. The message stays hidden while it runs, and is acknowledged if it returns
+        or rejected if it raises. Leaving the block gives handlers `shutdown_timeout` seconds to finish.
+        """
+        return ConsumerLoop(self._kv, self._source, handler, concurrency, shutdown_timeout)
+
     @bridged
     async def claim(
         self, kv: Client, timeout: float | None = None, *, visibility: float | None = None
@@ -143,7 +155,7 @@ class Queue(Recipe[C]):
         timeout, visibility = checked_timeout(timeout), self._checked_visibility(visibility)
         partitions = await self._load(kv, create=True)
         if self._consumer is None or self._consumer[0] is not kv:  # a SyncClient has a new Client after a fork
-            self._consumer = kv, Consumer(kv.random.sample(partitions, len(partitions)), self._max_attempts)
+            self._consumer = kv, self._new_consumer(kv, partitions)
         return await self._consumer[1].claim(kv, timeout, visibility)
 
     @bridged
@@ -159,6 +171,7 @@ class Queue(Recipe[C]):
         """Delete the message. Raises ClaimLost. At most one transaction that acknowledges a message commits."""
         self._check_transaction(txn)
         keys = [self._partition_of(message).body_key(message.id), message.key]
+        message._settling = True
         if txn is None:
             return await replace_claim(kv, message, [Delete(0, key) for key in keys])
 
@@ -189,6 +202,7 @@ class Queue(Recipe[C]):
         else:
             text = str(error).encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
             put = partition.dead_letter(message.id, message.attempt, text)
+        message._settling = True
         await replace_claim(kv, message, [Delete(0, message.key), put])
         return retry
 
@@ -233,6 +247,29 @@ class Queue(Recipe[C]):
     async def purge_dead(self, kv: Client, id: str | None = None) -> int:
         """Delete one dead letter, or all. Returns their number."""
         return await self._remove_dead(kv, id, lambda partition, id: Delete(0, partition.body_key(id)))
+
+    def _new_consumer(self, kv: Client, partitions: list[Partition]) -> Consumer:
+        return Consumer(kv.random.sample(partitions, len(partitions)), self._max_attempts)
+
+    async def _source(self, kv: Client) -> Source:
+        consumer = self._new_consumer(kv, await self._load(kv, create=True))
+        queue = cast("Queue[Client]", copy.copy(self))
+        queue._kv = kv
+
+        async def release(message: Message) -> None:
+            ready = self._schedule(kv, self._partition_of(message), message.id, message.attempt - 1, 0)
+            await replace_claim(kv, message, [Delete(0, message.key), ready])
+
+        return Source(
+            name=self._name.decode(errors="replace"),
+            visibility=self._visibility,
+            claim=partial(consumer.claim, kv, None, self._visibility),
+            extend=queue.extend,
+            ack=queue.ack,
+            nack=lambda message, error: queue.nack(message, error=error),
+            release=release,
+            undone=consumer.undone,
+        )
 
     async def _remove_dead(self, kv: Client, id: str | None, write: Callable[[Partition, str], Put | Delete]) -> int:
         suffix, removed = b"" if id is None else _checked_id(id), 0

@@ -1,0 +1,241 @@
+"""Runs a handler for each message of a queue, and keeps the message hidden while it runs.
+
+Invariant: a slot claims a message only when it is free, and is free only when its handler has ended.
+Invariant: a message is acknowledged only if its handler returned without having been told that it was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import logging
+import math
+import traceback
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from kvstore.client import Client, KVError
+from kvstore.recipes.arguments import checked_count, checked_seconds
+from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.partition import ClaimLost, Message
+from kvstore.recipes.tasks import first, spawn, stop
+
+CONCURRENCY_MAX = 10_000
+CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
+CLEANUP_SECONDS = 5.0  # after the shutdown timeout, for cancelled handlers to end and their messages to return
+RETRY_SECONDS_MIN = 0.1
+RETRY_SECONDS_MAX = 3.0
+REPORT_SECONDS = 30.0
+
+T = TypeVar("T")
+Handler = Callable[[Message], object]
+
+log = logging.getLogger("kvstore.recipes.queue")
+
+
+@dataclass(frozen=True)
+class Source:
+    """A queue's operations on an asynchronous client."""
+
+    name: str
+    visibility: float
+    claim: Callable[[], Awaitable[Message | None]]
+    extend: Callable[[Message], Awaitable[None]]
+    ack: Callable[[Message], Awaitable[None]]
+    nack: Callable[[Message, str], Awaitable[bool]]
+    release: Callable[[Message], Awaitable[None]]  # makes the message ready, and gives back its attempt
+    undone: Callable[[], Awaitable[None]]  # waits until cancelled claims have returned their messages
+
+
+class ConsumerLoop(Resource[C]):
+    """Handles messages in the background, inside `async with` (Client) or `with` (SyncClient). See `Queue.consume`."""
+
+    def __init__(
+        self,
+        kv: C,
+        source: Callable[[Client], Awaitable[Source]],
+        handler: Handler,
+        concurrency: int,
+        shutdown_timeout: float,
+    ) -> None:
+        super().__init__(kv)
+        self._source = source
+        self._handler = _checked_handler(handler)
+        self._concurrency = checked_count("concurrency", concurrency, CONCURRENCY_MAX)
+        self._shutdown_timeout = checked_seconds("shutdown_timeout", shutdown_timeout)
+        self._slots: _Slots | None = None
+
+    async def _open(self, kv: Client) -> None:
+        source = await self._source(kv)
+        if self._slots is not None:
+            raise RuntimeError("this consumer loop is already running")
+        self._slots = _Slots(kv, source, self._handler, self._concurrency)
+
+    async def _close(self, kv: Client) -> None:
+        slots, self._slots = self._slots, None
+        if slots is not None:
+            await slots.close(self._shutdown_timeout)
+
+
+class _Slots:
+    def __init__(self, kv: Client, source: Source, handler: Handler, count: int) -> None:
+        self._kv = kv
+        self._source = source
+        self._handler = handler
+        self._loop = asyncio.get_running_loop()
+        self._threads = None if _is_async(handler) else ThreadPoolExecutor(count, "kvstore-handler")
+        self._claims = asyncio.Semaphore(CLAIMS_MAX)
+        self._busy: dict[int, Message] = {}  # by slot
+        self._closing = False
+        self._expired = self._loop.create_future()  # done when the shutdown timeout has passed
+        self._reported: dict[str, float] = {}
+        self._tasks = [spawn(self._serve(slot)) for slot in range(count)]
+
+    async def close(self, timeout: float) -> None:
+        """A cancellation skips the rest of `timeout`."""
+        self._closing = True
+        for slot, task in enumerate(self._tasks):
+            if slot not in self._busy:
+                task.cancel()
+        try:
+            await asyncio.wait(self._tasks, timeout=timeout)
+        finally:
+            self._expired.set_result(None)
+            undone = asyncio.ensure_future(self._source.undone())
+            try:
+                await asyncio.wait([*self._tasks, undone], timeout=CLEANUP_SECONDS)
+            finally:
+                if self._threads is not None:
+                    self._threads.shutdown(wait=False, cancel_futures=True)
+                await stop(*self._tasks, undone)
+
+    async def _serve(self, slot: int) -> None:
+        while not self._closing:
+            async with self._claims:
+                message = await self._persist("claim", self._source.claim)
+            assert message is not None
+            self._busy[slot] = message
+            try:
+                await self._deliver(message)
+            except ClaimLost:
+                self._warn(message, "lost its claim")
+            finally:
+                del self._busy[slot]
+
+    async def _deliver(self, message: Message) -> None:
+        if message._deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
+            await self._persist("extend", partial(self._source.extend, message))
+        handling, extending = spawn(self._call(message)), spawn(self._keep_hidden(message))
+        try:
+            await first(handling, extending, self._expired)
+            if extending.done() and (self._threads or message._settling):  # a handler that settled it may finish
+                await first(handling, self._expired)
+            if not handling.done():
+                message._overdue = message._abandoned = True
+                if self._threads:
+                    self._warn(message, "is still being handled, and returns after its visibility timeout")
+                    return
+                handling.cancel()
+                await first(handling)
+        finally:
+            handling.cancel()
+            extending.cancel()
+        error = None if handling.cancelled() else handling.result()
+        await self._settle(message, error, abandoned=message._abandoned or handling.cancelled())
+
+    async def _settle(self, message: Message, error: BaseException | None, *, abandoned: bool) -> None:
+        by_handler, source = message._settling, self._source
+        try:
+            if error is not None:
+                self._warn(message, "failed", error)
+                text = "".join(traceback.format_exception_only(error)).strip()
+                if not await self._persist("reject", partial(source.nack, message, text)):
+                    log.error("queue %r: message %s is now a dead letter", source.name, message.id)
+            elif abandoned:
+                await self._persist("release", partial(source.release, message))
+            else:
+                await self._persist("acknowledge", partial(source.ack, message))
+        except ClaimLost:
+            if not by_handler:
+                raise
+
+    async def _call(self, message: Message) -> BaseException | None:
+        """Return the handler's exception. Not even SystemExit may end the client's event loop."""
+        try:
+            result = (
+                await _in_thread(self._threads, self._handler, message) if self._threads else self._handler(message)
+            )
+            if inspect.isawaitable(result):
+                await result
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
+                raise
+            return error
+        return None
+
+    async def _keep_hidden(self, message: Message) -> None:
+        """Extend the claim when a third of its time has passed. Returns when it is gone."""
+        third = self._source.visibility / 3
+        with suppress(ClaimLost):
+            while True:
+                await asyncio.sleep(min(third, message._deadline - self._kv.time() - 2 * third))
+                timer = self._loop.call_later(message._deadline - self._kv.time(), setattr, message, "_overdue", True)
+                try:
+                    await self._persist("extend", partial(self._source.extend, message))
+                finally:
+                    timer.cancel()
+                message._overdue = message._deadline <= self._kv.time()
+        message._overdue = True
+
+    async def _persist(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
+        """Even a refusal is retried: an operator can restore a grant or raise a quota."""
+        delay = RETRY_SECONDS_MIN
+        while True:
+            try:
+                return await work()
+            except ClaimLost:
+                raise
+            except Exception as error:
+                if self._loop.time() - self._reported.get(action, -math.inf) >= REPORT_SECONDS:
+                    self._reported[action] = self._loop.time()
+                    trace = None if isinstance(error, KVError) else error
+                    log.warning("queue %r: cannot %s a message: %s", self._source.name, action, error, exc_info=trace)
+            await asyncio.sleep(delay * self._kv.random.randrange(50, 100) / 100)
+            delay = min(2 * delay, RETRY_SECONDS_MAX)
+
+    def _warn(self, message: Message, event: str, error: BaseException | None = None) -> None:
+        name = self._source.name
+        log.warning("queue %r: attempt %d of message %s %s", name, message.attempt, message.id, event, exc_info=error)
+
+
+async def _in_thread(threads: Executor, handler: Handler, message: Message) -> object:
+    def call() -> object:
+        try:
+            return handler(message)
+        except (StopIteration, KeyboardInterrupt, GeneratorExit) as error:  # these cannot pass through a task
+            raise RuntimeError(f"the handler raised {type(error).__name__}") from error
+
+    return await asyncio.get_running_loop().run_in_executor(threads, contextvars.copy_context().run, call)
+
+
+def _is_async(handler: Any) -> bool:
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+
+
+def _checked_handler(handler: Handler) -> Handler:
+    """Refuse what would acknowledge every message without handling it, or make each a dead letter."""
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler cannot be a generator")
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(handler, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise TypeError(f"the handler must be a function that takes one Message: {error}") from None
+    return handler
