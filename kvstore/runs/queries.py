@@ -66,6 +66,7 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
                 sent_at=one.sent_at / 1000,
                 value=decode(one.value),
                 consumed=one.id in consumed,
+                rejected=one.error.message if one.error else None,
             )
             for one in inbox.values()
             if one.kind == "signal"

@@ -104,7 +104,7 @@ class Message(Record, frozen=True):
     id: str = ""  # a signal's id, or a child's position
     name: str = ""  # a signal's name, a child's final status, or the run's status when it was asked to cancel
     value: bytes | None = None  # a payload
-    error: Failure | None = None
+    error: Failure | None = None  # a child's failure, or why the run rejected a signal
 
 
 class Published(Record, frozen=True):

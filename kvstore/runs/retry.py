@@ -31,7 +31,7 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     pending = with_status(run, "pending", now, due_at=now, retries=run.retries + 1, retried_at=now, crashes=0)
     last = Plan([], move(run, pending))
     guard = Plan([stored.unchanged()], [])
-    if run.status == "paused":
+    if run.status == "paused" and not (run.error and run.error.position):  # only `on_error="pause"` sets a position
         return [guard | last]
     if depth:  # the parent's failure may have cancelled this child
         last.then.append(Delete(0, keys.cancel))
@@ -43,6 +43,10 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
         return _batches(guard, [Delete(0, keys.entry(entry.position)) for entry in failed], last)
     again, consequences = _rewind(run, journal)
     effects = [one for one in consequences if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
+    if run.status == "paused":  # nothing was unwound, so the other waits keep their deadlines
+        again = [entry for entry in again if entry.status != "waiting"]
+        if effects and not force and not _reraised(run, journal):
+            return [guard | last]  # the code handled the failed call, and the exception is its own
     if effects and not force:
         raise RunConflict(
             f"run {run.id!r} ran {effects[0].kind} {effects[0].name!r} after its failure, which may have undone "
@@ -59,6 +63,13 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
                 waiting = replace(entry, status="waiting", order=0, finished_at=None, error=None)
                 writes[-1] = Put(0, keys.entry(entry.position), encode(waiting))
     return plans + _batches(guard, writes, last)
+
+
+def _reraised(run: Run, journal: list[Entry]) -> bool:
+    """Whether the run's error is the one that a call raised, rather than a later one."""
+    assert run.error is not None
+    origin = next((entry for entry in journal if entry.position == run.error.position), None)
+    return origin is not None and run.error.type in ("RunFailed", "RunCancelled", origin.error and origin.error.type)
 
 
 def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:

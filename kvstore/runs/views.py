@@ -54,6 +54,7 @@ class SignalInfo(msgspec.Struct, kw_only=True):
     sent_at: float
     value: Any
     consumed: bool
+    rejected: str | None = None  # why the run set it aside
 
 
 class RunDetail(RunInfo, kw_only=True):

@@ -12,6 +12,7 @@ from kvstore.workflows.client import Workflows
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
 from kvstore.workflows.errors import (
+    FailRun,
     NonDeterminism,
     PayloadError,
     PayloadTooLarge,
@@ -29,6 +30,7 @@ from kvstore.workflows.worker import Worker
 
 __all__ = [
     "Cancelled",
+    "FailRun",
     "NonDeterminism",
     "PayloadError",
     "PayloadTooLarge",

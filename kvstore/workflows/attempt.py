@@ -19,7 +19,7 @@ from kvstore.runs.transitions import Plan
 from kvstore.workflows import failures, logs, tracing
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
-from kvstore.workflows.errors import PayloadError
+from kvstore.workflows.errors import FailRun, PayloadError
 from kvstore.workflows.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.replay import Call
 from kvstore.workflows.variables import within
@@ -172,7 +172,7 @@ class Attempt:
 
     def _after_failure(self, error: Exception) -> Entry:
         step, entry = self._step, replace(self._entry, error=Failure.of(error))
-        if entry.attempts > step.retries or isinstance(error, (PayloadError, *step.no_retry)):
+        if entry.attempts > step.retries or isinstance(error, (PayloadError, FailRun, *step.no_retry)):
             return replace(entry, status="failed", value=failures.store(error))
         pause = min(step.backoff * 2 ** min(entry.attempts - 1, 64), max(step.backoff, BACKOFF_SECONDS_MAX))
         pause *= self._journal.kv.random.uniform(1, 1.25)

@@ -100,6 +100,7 @@ class Workflow(_Definition, Generic[P, R]):
         retention: Duration | None = RETENTION,
         cron: str | None = None,
         timezone: str = "UTC",
+        on_error: Literal["fail", "pause"] = "fail",
     ) -> None:
         super().__init__(function, name, "workflow")
         if not inspect.iscoroutinefunction(function):
@@ -111,6 +112,9 @@ class Workflow(_Definition, Generic[P, R]):
         self.retention = None if retention is None else _period(retention, "retention", zero=True)
         self.cron = cron
         self.timezone = timezone
+        if on_error not in ("fail", "pause"):
+            raise ValueError(f'on_error must be "fail" or "pause", not {on_error!r:.60}')
+        self.on_error = on_error
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         replay = running(self._label, ": start a run with Workflows(kv).start()")
@@ -191,6 +195,7 @@ class WorkflowOptions(TypedDict, total=False):
     retention: Duration | None
     cron: str | None
     timezone: str
+    on_error: Literal["fail", "pause"]
 
 
 class StepOptions(TypedDict, total=False):
@@ -224,6 +229,8 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
 
     A run keeps the `version` that it started with. `timeout` counts from its start, and `retention` (7 days by default;
     None keeps the run) from its end. `cron` starts runs on a schedule, in `timezone`.
+
+    With `on_error="pause"`, an unhandled exception other than FailRun pauses the run instead of rolling it back.
     """
     return functools.partial(Workflow, **options) if function is None else Workflow(function, **options)
 

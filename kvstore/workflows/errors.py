@@ -6,6 +6,7 @@ from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.runs.records import Failure
 
 __all__ = [
+    "FailRun",
     "NonDeterminism",
     "PayloadError",
     "PayloadTooLarge",
@@ -30,6 +31,16 @@ class PayloadError(WorkflowError, TypeError):
 
 class PayloadTooLarge(PayloadError, ValueError):
     """An encoded value exceeds its size limit."""
+
+
+class FailRun(WorkflowError):
+    """Raise it to fail a run on purpose, even with `on_error="pause"`. A step that raises it is not retried."""
+
+
+def is_deliberate(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_deliberate, error.exceptions))
+    return isinstance(error, FailRun)
 
 
 class NonDeterminism(WorkflowError):

@@ -23,7 +23,7 @@ from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
 from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.runs.rules import GUARD, guard
-from kvstore.workflows import logs, payload, tracing
+from kvstore.workflows import logs, payload, signals, tracing
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
@@ -139,6 +139,7 @@ class Execution:
 
     # -- workflow code: no I/O
     def _recover(self) -> None:
+        self._replay.pauses_on_error = self._workflow.on_error == "pause"
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
         self._collect()
         if self._run.claims > self._run.clean_claim + 1:
@@ -225,6 +226,12 @@ class Execution:
         for _, call in due:
             if call not in self._waiting or (end := self._end_of(call, now)) is None:
                 continue
+            if call.read is not None and end[1].ref and (problem := signals.misfit(call, end[1])):
+                ends = ((one, self._end_of(one, now)) for one in self._waiting if one.kind == "signal")
+                if any(it and it[1].ref == end[1].ref and not signals.misfit(one, it[1]) for one, it in ends):
+                    continue  # another wait of the same name takes it
+                signals.reject(self._journal, call.name, problem)
+                break
             del self._waiting[call]
             if call.kind in STEPS:
                 self._ready[call] = None
@@ -289,7 +296,7 @@ class Execution:
     async def _act(self) -> str | None:
         """Return the result of `run`, or None when there is reason for another round."""
         journal, run = self._journal, self._run
-        while self._orphans:
+        while self._orphans and self._replay.held is None:  # a retry may need these children
             await journal.flush()
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
@@ -300,6 +307,8 @@ class Execution:
             now = journal.now()
             if not self._interrupted:
                 run = replace(run, clean_claim=run.claims)
+                if self._replay.held is not None:
+                    return await self._hold(run, self._replay.held)
             if not self._ready and (self._draining or until is None or until > now + RESIDENT_MS):
                 reason = ", ".join(list(dict.fromkeys(label(call.kind, call.name) for call in self._waiting))[:5])
                 plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
@@ -333,7 +342,7 @@ class Execution:
         """Returns whether a transactional step ran."""
         if self._draining:
             return False
-        stopping, transactional = self._stop_due() is not None, None
+        stopping, transactional = self._stop_due() is not None or self._replay.held is not None, None
         for call in list(self._ready):
             if len(self._running) >= PARALLEL_STEPS_MAX:
                 break
@@ -390,6 +399,17 @@ class Execution:
                 if error is not None:
                     self._report_stop(status, error, raised)
                 return status
+
+    async def _hold(self, run: Run, failure: Failure) -> str | None:
+        """Pause for `on_error="pause"`, unless a message has arrived: it may be a cancellation."""
+        journal = self._journal
+        plan = transitions.pause(replace(run, crashes=0), journal.now(), failure)
+        plan.conditions.append(transitions.no_message_since(run, journal.wake))
+        journal.stale = True
+        if not await journal.leave(plan, "paused"):
+            return None
+        self._report_stop("paused", failure, self._replay.error)
+        return "paused"
 
     async def _pause(self, error: Exception) -> str:
         journal, failure = self._journal, Failure(type(error).__name__, Failure.of(error).message)

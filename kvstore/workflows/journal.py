@@ -68,6 +68,7 @@ class Journal:
         self.entries: dict[str, Entry] = {}
         self.unwritten: deque[Plan] = deque()
         self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
+        self.rejected: set[Message] = set()  # signals that the store may not show as rejected yet
         self.children: dict[str, Message] = {}  # by position
         self.cancel: Message | None = None
         self.wake = 0  # the version of the wake key that the messages cover
@@ -222,7 +223,7 @@ class Journal:
                 self.cancel = message
             elif message.kind == "child":
                 self.children[message.id] = message
-            elif message.id not in consumed:
+            elif message.id not in consumed and message.error is None and message not in self.rejected:
                 self.signals.setdefault(message.name, deque()).append(message)
         if self._child_bytes > CHILD_BYTES_MAX:  # workflow code must not run on part of the inbox
             raise CannotContinue(

@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from kvstore.runs.keys import escape_name
 from kvstore.workflows import payload
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
+from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.replay import running
 from kvstore.workflows.variables import within
 
@@ -31,13 +32,26 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: type[
 @overload
 async def wait_signal(name: str, timeout: Duration | None = None) -> Any: ...
 async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
-    """Consume the oldest signal of this name, and return its value. Raises TimeoutError, or PayloadError for `type`."""
+    """Consume the oldest signal of this name, and return its value. Raises TimeoutError.
+
+    A signal that does not fit `type` is rejected, and the wait continues.
+    """
     escape_name(name, "signal name")
     replay = running("wait_signal()")
-    entry = await replay.call("signal", name, None if timeout is None else max(seconds(timeout, "timeout"), 0))
+    limit = None if timeout is None else max(seconds(timeout, "timeout"), 0)
+
+    def read(value: bytes) -> Any:
+        return payload.decode(value, type, f"signal {name!r}")
+
+    entry = await replay.call("signal", name, limit, read if replay.rules else None)
     if entry.error is not None:
         raise replay.raised(TimeoutError(entry.error.message), entry)
-    return None if entry.value is None else payload.decode(entry.value, type, f"signal {name!r}")
+    try:
+        return None if entry.value is None else read(entry.value)
+    except PayloadError as error:
+        if not replay.rules:
+            raise
+        replay.refuse(f"{error}, although the run has consumed it. Restore the type, and then retry the run")
 
 
 async def now() -> datetime:

@@ -23,11 +23,12 @@ from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, rules_of
 from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, RunContext, digest
-from kvstore.workflows.errors import NonDeterminism
+from kvstore.workflows.errors import NonDeterminism, is_deliberate
 from kvstore.workflows.scheduler import Scheduler, Unloaded
 from kvstore.workflows.variables import detach_decimal
 
 STEPS = ("step", "compensation")
+OWN_CODE = "code"  # the position of a held failure that came from no entry
 ADVICE = "Restore the code, or guard the change with patched() or a new version, and then retry the run"
 
 
@@ -39,6 +40,7 @@ class Call:
     request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
     future: asyncio.Future[Entry]
     after: int  # see Entry
+    read: Callable[[bytes], Any] | None = None  # decodes a signal's value
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
@@ -64,6 +66,8 @@ class _Timer(asyncio.TimerHandle):
 
 
 class Replay(Scheduler):
+    pauses_on_error = False
+
     def __init__(self, run: Run, entries: dict[str, Entry]) -> None:
         super().__init__()
         self.pending: dict[str, Call] = {}
@@ -74,6 +78,7 @@ class Replay(Scheduler):
         self.returned = False  # the function has ended, so the run can no longer be cancelled
         self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
         self.outcome: Outcome | None = None
+        self.held: Failure | None = None  # the function has raised, and the run must pause instead of failing
         self.error: BaseException | None = None  # behind the outcome, for the log
         self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
         self.rules = rules_of(run, entries)
@@ -131,7 +136,9 @@ class Replay(Scheduler):
         vars(self).pop("_main", None)
         self.error = None
 
-    def call(self, kind: str, name: str, request: Any = None) -> asyncio.Future[Entry]:
+    def call(
+        self, kind: str, name: str, request: Any = None, read: Callable[[bytes], Any] | None = None
+    ) -> asyncio.Future[Entry]:
         future = self.create_future()
         if self.problem is not None or self._unloaded:
             return future
@@ -150,7 +157,7 @@ class Replay(Scheduler):
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future, self._order)
+        call = self.pending[position] = Call(position, kind, name, request, future, self._order, read)
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
@@ -209,8 +216,8 @@ class Replay(Scheduler):
 
     def _missing(self, entry: Entry) -> NonDeterminism:
         instead = "does not wait for it"
-        if self.outcome is not None:
-            error = self.outcome.error
+        if self.outcome is not None or self.held is not None:
+            error = self.outcome.error if self.outcome else self.held
             instead = f"raises {error.type} before it ({error.message})" if error else "ends before it"
         found = f"the journal has {label(entry.kind, entry.name)} at position {entry.position}"
         return NonDeterminism(f"{found}, but the code {instead}. {ADVICE}")
@@ -219,7 +226,7 @@ class Replay(Scheduler):
         detach_decimal()
         CURRENT.set(RunContext(self._run.id, self._run.name))
         try:
-            outcome = Outcome("completed", await body())
+            outcome = Outcome("completed", await self._hold_errors(body))
         except (Unloaded, GeneratorExit, KeyboardInterrupt):
             raise
         except asyncio.CancelledError as error:
@@ -240,6 +247,27 @@ class Replay(Scheduler):
                 message = f"{failure.message} (in a compensation after {cause})"
                 outcome = Outcome("failed", error=replace(failure, message=message))
         self.outcome = outcome
+
+    async def _hold_errors(self, body: Callable[[], Awaitable[bytes]]) -> bytes:
+        """Invariant: a held failure has no entry, so corrected code passes it. Only an interruption ends it."""
+        try:
+            return await body()
+        except (Exception, SystemExit, asyncio.CancelledError) as error:
+            if not self.pauses_on_error or is_deliberate(error) or self._is_ending():
+                raise
+            failure = self._failure(error)
+            self.held = replace(failure, position=failure.position or OWN_CODE)
+            try:
+                await self.create_future()
+            finally:
+                self.held = None
+            raise
+
+    def _is_ending(self) -> bool:
+        """Whether the run was already interrupted, or began to roll back under `on_error="fail"`."""
+        if interruptions := [position for position in ("cancel", "timeout") if position in self._entries]:
+            return any(position not in self._unreached for position in interruptions)
+        return any(entry.kind in ("unwind", "compensation") for entry in self._entries.values())
 
     async def _end_branches(self, *, failed: bool) -> None:
         """Cancel the remaining tasks, and wait for their cleanup."""
