@@ -1,12 +1,15 @@
 """The stored records of a run: one format byte, then a MessagePack map without default values.
 
 Invariant: within a format, fields are only added, with defaults, and older readers can safely ignore them.
+Invariant: release 0.3.0 drops unknown fields when it rewrites a Run. One that cannot afford this has format 2, which
+           that release refuses.
 """
 
 from __future__ import annotations
 
 import functools
 import traceback
+from operator import attrgetter
 from typing import Annotated, Any, Literal, TypeVar, cast, get_args
 
 import msgspec
@@ -15,6 +18,14 @@ from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 
 FORMAT = b"\x01"
+FORMAT_2 = b"\x02"
+_needs_format_2 = attrgetter(  # a Run with any of these fields
+    "priority",
+    "timeout_from",
+    "ticket",
+    "tags",
+    "generation",
+)
 
 Status = Literal["pending", "running", "waiting", "paused", "completed", "failed", "cancelled"]
 STATUSES: tuple[Status, ...] = get_args(Status)
@@ -49,6 +60,17 @@ class Parent(Record, frozen=True):
     position: str  # of the child's entry in the parent's journal
 
 
+class Ticket(Record, frozen=True):
+    """A run's place at the gate of a limit: see gates.py."""
+
+    gate: str  # a digest of the limit key
+    # Every state but the first holds a slot. `reserved` also holds a start of the rate limit, until the claim uses it.
+    # `continued` has new arguments, which may have another limit key.
+    state: Literal["waiting", "reserved", "held", "continued"]
+    arrived_at: Time
+    revision: int = 0  # of the input; it orders the arrivals of one millisecond
+
+
 class Run(Record, frozen=True):
     id: str
     name: str
@@ -75,6 +97,9 @@ class Run(Record, frozen=True):
     continued_at: Time | None = None  # when it last did
     signals_read: int = 0  # by earlier generations
     trace: str = ""  # see traces.py. If a 0.3.0 client drops it, the run continues in a new trace
+    priority: int = 0  # higher goes first
+    timeout_from: Time | None = None  # the end of the delay, or of the wait for a limit
+    ticket: Ticket | None = None  # while an unfinished run is subject to a limit
 
 
 class Entry(Record, frozen=True):
@@ -120,22 +145,32 @@ class Owner(Record, frozen=True):
     claim: int
 
 
+class Limit(Record, frozen=True):
+    """The limits of one version of a workflow, per limit key. 0 = none."""
+
+    concurrency: int = 0
+    starts: int = 0  # in any `period`
+    period: int = 0  # milliseconds
+
+
 class WorkerInfo(Record, frozen=True):
     workflows: list[str]
     started_at: Time = 0
     concurrency: int = 0
+    limits: dict[str, dict[int, Limit]] = {}  # by workflow and version
 
 
 R = TypeVar("R", bound=Record)
 
 
 def encode(record: Record) -> bytes:
-    return FORMAT + msgspec.msgpack.encode(record)
+    second = isinstance(record, Run) and any(_needs_format_2(record))
+    return (FORMAT_2 if second else FORMAT) + msgspec.msgpack.encode(record)
 
 
 def decode(kind: type[R], data: bytes) -> R:
     """Raises UnreadableRecord."""
-    if data[:1] != FORMAT:
+    if data[:1] != FORMAT and (data[:1] != FORMAT_2 or kind is not Run):
         raise UnreadableRecord(
             f"a stored {kind.__name__} has an unknown format: it is damaged, or from a newer release"
         )

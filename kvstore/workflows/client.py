@@ -16,11 +16,12 @@ from kvstore.recipes.tasks import first
 from kvstore.runs import control, queries, store
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
+from kvstore.runs.options import StartOptions
 from kvstore.runs.records import Run, Status, decode
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows import payload, tracing
-from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
@@ -40,13 +41,23 @@ class Workflows(Recipe[C]):
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
 
     @bridged
-    async def start(self, kv: Client, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None) -> str:
+    async def start(
+        self,
+        kv: Client,
+        workflow: Workflow[..., Any] | str,
+        *args: Any,
+        id: str | None = None,
+        priority: int = 0,
+        delay: Duration | None = None,
+    ) -> str:
         """Start a run and return its id, which is random by default.
+
+        Runs with a higher `priority` go first. The run begins no earlier than `delay` seconds from now.
 
         If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
         outcome, the error's `detail` is the id with which to repeat the call.
         """
-        run, arguments = self._prepare(workflow, args, id)
+        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay))
         try:
             with tracing.starting(run) as run:
                 await self._create(kv, run, arguments)
@@ -59,19 +70,37 @@ class Workflows(Recipe[C]):
 
     @overload
     def start_in(
-        self, txn: Transaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
+        self,
+        txn: Transaction,
+        workflow: Workflow[..., Any] | str,
+        *args: Any,
+        id: str | None = None,
+        priority: int = 0,
+        delay: Duration | None = None,
     ) -> Coroutine[Any, Any, str]: ...
     @overload
     def start_in(
-        self, txn: SyncTransaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
+        self,
+        txn: SyncTransaction,
+        workflow: Workflow[..., Any] | str,
+        *args: Any,
+        id: str | None = None,
+        priority: int = 0,
+        delay: Duration | None = None,
     ) -> str: ...
     def start_in(
-        self, txn: Transaction | SyncTransaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
+        self,
+        txn: Transaction | SyncTransaction,
+        workflow: Workflow[..., Any] | str,
+        *args: Any,
+        id: str | None = None,
+        priority: int = 0,
+        delay: Duration | None = None,
     ) -> Coroutine[Any, Any, str] | str:
         """As `start`, but the run starts only if the transaction commits."""
         if not isinstance(txn, Transaction | SyncTransaction):
             raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
-        run, arguments = self._prepare(workflow, args, id)
+        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
         def write(existing: bytes | None) -> str:
@@ -183,7 +212,7 @@ class Workflows(Recipe[C]):
         return None
 
     def _prepare(
-        self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None
+        self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None, options: StartOptions
     ) -> tuple[Run, bytes]:
         if isinstance(workflow, str):
             name, version, arguments = workflow, None, payload.encode(args, f"the input of {workflow}")
@@ -194,7 +223,7 @@ class Workflows(Recipe[C]):
             raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")
         nonce = self._random_id()
         run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
-        return run, arguments
+        return options.apply(run), arguments
 
     def _now(self) -> int:
         return int(self._kv.time() * 1000)

@@ -153,7 +153,7 @@ class EagerWorkflows(Workflows[C]):
 
     async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
         membership = self._local()
-        created = membership.start(run, arguments) if membership else None
+        created = membership.start(run, arguments) if membership and run.due_at == run.created_at else None
         await (super()._create(kv, run, arguments) if created is None else created)
 
     def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:

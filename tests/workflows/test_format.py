@@ -64,7 +64,7 @@ def test_golden_records(record, data):
     extended = b"\x01" + msgspec.msgpack.encode(msgspec.msgpack.decode(data[1:]) | {"later": 1})
     assert records.decode(type(record), extended) == record
     with pytest.raises(UnreadableRecord, match="newer release"):
-        records.decode(type(record), b"\x02" + data[1:])
+        records.decode(type(record), b"\x03" + data[1:])
 
 
 def test_golden_keys():
