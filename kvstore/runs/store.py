@@ -9,8 +9,8 @@ from typing import Protocol
 from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.generations import leftover_test
-from kvstore.runs.keys import RunKeys, prefix_end
-from kvstore.runs.records import Entry, Message, decode
+from kvstore.runs.keys import RunKeys, prefix_end, unescape
+from kvstore.runs.records import Entry, Message, Published, decode
 from kvstore.runs.transitions import Stored
 
 
@@ -65,6 +65,7 @@ class Contents:
     owner: Item | None = None  # its create_revision is the token for `fence=`
     journal: dict[str, Entry] = field(default_factory=dict)  # by position
     inbox: list[Message] = field(default_factory=list)  # in order of arrival
+    published: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the stamp of each name's value
 
     @classmethod
     def of(cls, keys: RunKeys, items: Iterable[Item]) -> Contents:
@@ -80,6 +81,8 @@ class Contents:
                 contents.input = item.value
             elif item.key == keys.owner:
                 contents.owner = item
+            elif item.key.startswith(keys.publications) and (name := unescape(item.key[len(keys.publications) :])):
+                contents.published[name] = decode(Published, item.value).stamp
         return contents
 
 

@@ -14,6 +14,7 @@ from kvstore.workflows.definitions import Step, Workflow, step, workflow
 from kvstore.workflows.errors import (
     FailRun,
     NonDeterminism,
+    NotPublished,
     PayloadError,
     PayloadTooLarge,
     RunCancelled,
@@ -25,13 +26,23 @@ from kvstore.workflows.errors import (
     UnreadableRecord,
     WorkflowError,
 )
-from kvstore.workflows.primitives import Cancelled, compensate, now, patched, sleep, wait_signal
+from kvstore.workflows.primitives import (
+    Cancelled,
+    compensate,
+    continue_as_new,
+    now,
+    patched,
+    publish,
+    sleep,
+    wait_signal,
+)
 from kvstore.workflows.worker import Worker
 
 __all__ = [
     "Cancelled",
     "FailRun",
     "NonDeterminism",
+    "NotPublished",
     "PayloadError",
     "PayloadTooLarge",
     "RunCancelled",
@@ -51,9 +62,11 @@ __all__ = [
     "WorkflowError",
     "Workflows",
     "compensate",
+    "continue_as_new",
     "current",
     "now",
     "patched",
+    "publish",
     "sleep",
     "step",
     "wait_signal",

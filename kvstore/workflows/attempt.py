@@ -53,9 +53,12 @@ class Attempt:
         if last is not None:
             self._entry = replace(self._entry, error=last.error)
         run = journal.run
-        self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number, step=call.name)
+        self._context = RunContext(
+            run.id, run.name, digest(run, call.position, call.name), number, step=call.name, _publish=self._publish
+        )
         self._variables = call.variables
         self._span: Any = None
+        self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
     async def run(self, executor: Executor | None) -> Entry:
         return await within(self._variables, self._traced(self._run(executor)))
@@ -73,7 +76,13 @@ class Attempt:
                 outcome = "retried" if result.status == "waiting" else result.status
             return result
         finally:
+            self._awaited = None
             tracing.end(self._span, outcome)
+
+    def _publish(self, name: str, value: bytes) -> None:
+        """A thread that outlives its attempt must not replace later values."""
+        if (awaited := self._awaited) is not None and not awaited.done():
+            self._journal.publications.offer(name, value)
 
     async def _run(self, executor: Executor | None) -> Entry:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
@@ -18,6 +19,7 @@ class RunContext:
     idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
     step: str = field(default="", kw_only=True)  # in a step: its name
+    _publish: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     @property
     def logger(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -127,6 +127,7 @@ class Workflow(_Definition, Generic[P, R]):
 
     async def execute(self, arguments: bytes) -> bytes:
         """Call the function with a run's stored input, and encode its result."""
+        running(self._label).signature = self.signature
         args, kwargs = self.signature.decode_arguments(arguments)
         return self.signature.encode_result(await self.function(*args, **kwargs))
 

@@ -8,6 +8,7 @@ from kvstore.runs.records import Failure
 __all__ = [
     "FailRun",
     "NonDeterminism",
+    "NotPublished",
     "PayloadError",
     "PayloadTooLarge",
     "RunCancelled",
@@ -45,6 +46,10 @@ def is_deliberate(error: BaseException) -> bool:
 
 class NonDeterminism(WorkflowError):
     """The workflow's code no longer matches the run's journal."""
+
+
+class NotPublished(WorkflowError, LookupError):
+    """The run has finished without publishing a value under this name."""
 
 
 class RunError(WorkflowError):

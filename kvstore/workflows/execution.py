@@ -23,7 +23,7 @@ from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
 from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.runs.rules import GUARD, guard
-from kvstore.workflows import logs, payload, signals, tracing
+from kvstore.workflows import continuation, logs, payload, signals, tracing
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
@@ -57,6 +57,7 @@ class Execution:
         self._kv = kv
         self._run = run
         self._items = items
+        self._versions = versions
         self._workflow = versions.get(run.version or 0) or versions[max(versions)]
         self._executor = executor
         self._on_step = on_step
@@ -87,7 +88,7 @@ class Execution:
         self._changed.set()
 
     async def run(self) -> str:
-        """Return the run's new status, "released" or "lost". Cancelling the call abandons the run without a write."""
+        """Return the run's new status, "continued", "released" or "lost". Cancelling the call abandons the run."""
         try:
             try:
                 return await self._execute()
@@ -101,7 +102,10 @@ class Execution:
 
     async def _execute(self) -> str:
         items, self._items = self._items, None
+        if self._run.generation:
+            items = await continuation.clear_leftovers(self._journal, items)
         await self._journal.load(items)
+        self._journal.publications.wake = functools.partial(self._loop.call_soon_threadsafe, self._changed.set)
         if self._run.version not in (None, self._workflow.version):
             missing = f"version {self._run.version} of workflow {self._run.name!r}"
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
@@ -141,7 +145,7 @@ class Execution:
     def _recover(self) -> None:
         self._replay.pauses_on_error = self._workflow.on_error == "pause"
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
-        self._collect()
+        self._collect(replayed=True)
         if self._run.claims > self._run.clean_claim + 1:
             now = self._journal.now()
             for retry in [call for call in self._waiting if call.kind in STEPS and self._end_of(call, now)]:
@@ -150,6 +154,7 @@ class Execution:
         self._advance()
 
     def _advance(self) -> None:
+        self._journal.unwritten += self._journal.publications.from_steps(self._replay.order)
         while self._attempted:
             call, entry = self._attempted.popleft()
             self._running.pop(call, None)
@@ -173,7 +178,7 @@ class Execution:
         self._replay.deliver(entry)
         self._collect()
 
-    def _collect(self) -> None:
+    def _collect(self, *, replayed: bool = False) -> None:
         """Take over the calls that the code has made or given up."""
         replay, journal = self._replay, self._journal
         if replay.required and GUARD not in journal.entries:
@@ -181,6 +186,9 @@ class Execution:
         while replay.decided:
             (name, value), now = replay.decided.popleft(), journal.now()
             journal.add(Entry(f"patch:{name}", "patch", name, "completed", now, now, value=payload.encode(value)))
+        if replay.published:
+            journal.unwritten += journal.publications.from_workflow(replay.published, replay.order, replayed=replayed)
+            replay.published.clear()
         while replay.issued:
             if not (call := replay.issued.popleft()).future.done():
                 self._begin(call)
@@ -301,6 +309,8 @@ class Execution:
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
         if self._replay.outcome is not None:
+            if self._replay.outcome.status == "pending":
+                return await self._continue(self._replay.outcome.result or b"")
             return await self._finish(self._replay.outcome, self._replay.error)
         until = self._next_time()
         if not self._running:
@@ -382,6 +392,13 @@ class Execution:
     async def _cancel_child(self, child_id: str) -> None:
         with suppress(RunNotFound, RunConflict):
             await self._journal.persist(lambda: control.cancel(self._kv, child_id, now=self._journal.now()))
+
+    async def _continue(self, arguments: bytes) -> str:
+        if self._journal.cancel is not None and not self._replay.order:  # code that never waits would never see it
+            return await self._finish(Outcome("cancelled"))
+        version = continuation.next_version(self._versions, self._workflow.version, arguments)
+        await continuation.continue_run(self._journal, arguments, version)
+        return "continued"
 
     async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> str:
         journal, run, retention = self._journal, self._run, self._workflow.retention

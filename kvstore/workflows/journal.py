@@ -36,6 +36,7 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Message, Run, encode
 from kvstore.runs.rules import RULES, rules_of
 from kvstore.runs.transitions import Plan
+from kvstore.workflows.publications import Publications
 from kvstore.workflows.scheduler import CannotContinue
 
 T = TypeVar("T")
@@ -68,9 +69,10 @@ class Journal:
         self.entries: dict[str, Entry] = {}
         self.unwritten: deque[Plan] = deque()
         self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
-        self.rejected: set[Message] = set()  # signals that the store may not show as rejected yet
+        self.rejected: set[Message] = set()  # signals, some of which the store may not show as rejected yet
         self.children: dict[str, Message] = {}  # by position
         self.cancel: Message | None = None
+        self.publications = Publications(run, self.keys)
         self.wake = 0  # the version of the wake key that the messages cover
         self.stale = False  # the inbox may have more messages
         self.version = 1  # of the owner key
@@ -114,6 +116,7 @@ class Journal:
         self.wake = next((item.version for item in items if item.key == self.keys.wake), 0)
         contents = store.Contents.of(self.keys, items)
         self.input = contents.input or b""
+        self.publications.stamps = contents.published
         for entry in contents.journal.values():
             self.remember(entry)
         self.rules = rules_of(self.run, self.entries)
@@ -170,7 +173,7 @@ class Journal:
             self.stale = True
         return True
 
-    async def leave(self, transition: Plan, status: str) -> bool:
+    async def leave(self, transition: Plan, status: str, nonce: str = "") -> bool:
         """Write the remaining entries with a transition that ends the ownership. Returns and raises like `write`."""
         count, batch = self._batch()
         if count < len(self.unwritten) or batch.conditions:
@@ -183,7 +186,7 @@ class Journal:
             return True
         if isinstance(record := done.results[1], Found):
             run = transitions.Stored.of(record.value).run
-            if (run.nonce, run.claims, run.status) == (self.run.nonce, self.run.claims, status):
+            if (run.nonce, run.claims, run.status) == (nonce or self.run.nonce, self.run.claims, status):
                 return True  # an earlier copy of the request was applied
         self._owned(done.results[0])
         return False
@@ -223,7 +226,9 @@ class Journal:
                 self.cancel = message
             elif message.kind == "child":
                 self.children[message.id] = message
-            elif message.id not in consumed and message.error is None and message not in self.rejected:
+            elif message.error is not None:
+                self.rejected.add(message)
+            elif message.id not in consumed and message not in self.rejected:
                 self.signals.setdefault(message.name, deque()).append(message)
         if self._child_bytes > CHILD_BYTES_MAX:  # workflow code must not run on part of the inbox
             raise CannotContinue(

@@ -24,7 +24,7 @@ class WorkerMetrics:
         self.running = gauge("running", "Runs that the worker is executing.")
         self.executions = counter(
             "executions",
-            "Executions that ended as completed, failed, cancelled, paused, waiting, released or lost.",
+            "Executions that ended as completed, failed, cancelled, continued, paused, waiting, released or lost.",
             "workflow",
             "outcome",
         )

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import copy_context
 from datetime import UTC, datetime
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, NoReturn, ParamSpec, TypeVar, overload
 
 from kvstore.runs.keys import escape_name
+from kvstore.runs.limits import PUBLISHED_BYTES_MAX
 from kvstore.workflows import payload
+from kvstore.workflows.context import CURRENT
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.replay import running
+from kvstore.workflows.replay import ContinueAsNew, running
 from kvstore.workflows.variables import within
 
 P = ParamSpec("P")
@@ -52,6 +55,49 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
         if not replay.rules:
             raise
         replay.refuse(f"{error}, although the run has consumed it. Restore the type, and then retry the run")
+
+
+async def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
+    """Start the workflow again with these arguments and an empty journal. Raises PayloadError if they do not fit.
+
+    The run keeps its id, tags, unread signals and published values. The call ends the code like a `return`: `finally`
+    blocks run, other branches and their children are cancelled, and compensations are dropped. It raises a
+    BaseException to do so, or Cancelled if the code has already seen a cancellation or timeout.
+    """
+    replay = running("continue_as_new()")
+    if replay.interrupted:
+        raise Cancelled
+    raise ContinueAsNew(replay.signature.encode_arguments(args, kwargs))
+
+
+def publish(name: str, value: Any) -> Awaitable[None]:
+    """Set the value that `Workflows.published` returns, from workflow code or a step. A plain step omits `await`.
+
+    The call does not wait for the store, and a value that is replaced quickly may never be written.
+    """
+    escape_name(name, "published value's name")
+    data = payload.encode(value, f"the published value {name!r}", PUBLISHED_BYTES_MAX)
+    if (context := CURRENT.get()) is None or not context.attempt:
+        running("publish()", ", or from a step").publish(name, data)
+    elif context._publish is not None:
+        context._publish(name, data)
+    return _Done()
+
+
+class _Done(Coroutine[Any, Any, None]):
+    """A finished coroutine that need not be awaited."""
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+    def send(self, value: Any) -> NoReturn:
+        raise StopIteration
+
+    def throw(self, error: Any, *_: Any) -> NoReturn:
+        raise error
+
+    def close(self) -> None:
+        pass
 
 
 async def now() -> datetime:

@@ -44,7 +44,13 @@ class Call:
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
+class ContinueAsNew(BaseException):
+    """Unwinds workflow code like a return. Its argument is the input of the next generation."""
+
+
 class Outcome(NamedTuple):
+    """The status is "pending" if the run continues as new, with `result` as its input."""
+
     status: Status
     result: bytes | None = None
     error: Failure | None = None
@@ -67,6 +73,7 @@ class _Timer(asyncio.TimerHandle):
 
 class Replay(Scheduler):
     pauses_on_error = False
+    signature: payload.Signature  # of the workflow
 
     def __init__(self, run: Run, entries: dict[str, Entry]) -> None:
         super().__init__()
@@ -74,6 +81,9 @@ class Replay(Scheduler):
         self.issued: deque[Call] = deque()  # the execution consumes this queue and the next two
         self.abandoned: deque[Call] = deque()
         self.decided: deque[tuple[str, bool]] = deque()  # new results of `patched`
+        self.published: dict[str, tuple[bytes, int]] = {}  # the last new value of each name, and `order` at that time
+        self.order = 0  # of the last outcome that the code has seen
+        self.interrupted = False  # the code has seen a cancellation or timeout
         self.compensations: list[Callable[[], Awaitable[object]]] = []
         self.returned = False  # the function has ended, so the run can no longer be cancelled
         self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
@@ -90,7 +100,6 @@ class Replay(Scheduler):
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
         self._calls = 0
-        self._order = 0
         self._time = run.created_at
         self._timed_out = False
 
@@ -111,7 +120,7 @@ class Replay(Scheduler):
         self._repeating = False
 
     def deliver(self, entry: Entry) -> None:
-        self._order = entry.order
+        self.order = entry.order
         self._time = max(self._time, entry.finished_at or 0)
         self._unreached.pop(entry.position, None)
         with self.entered():
@@ -121,6 +130,7 @@ class Replay(Scheduler):
                 self.unwinding.set_result(None)
             elif entry.kind in ("cancel", "timeout") and not self.returned:
                 self._timed_out |= entry.kind == "timeout"
+                self.interrupted = True
                 self._main.cancel()
             else:
                 raise self._missing(entry)
@@ -157,7 +167,7 @@ class Replay(Scheduler):
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future, self._order, read)
+        call = self.pending[position] = Call(position, kind, name, request, future, self.order, read)
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
@@ -174,6 +184,11 @@ class Replay(Scheduler):
             self._check_length()
             self.decided.append((name, self._patches[name]))
         return self._patches[name]
+
+    def publish(self, name: str, value: bytes) -> None:
+        if self.problem is not None or self._unloaded:
+            raise Unloaded
+        self.published[name] = value, self.order
 
     def raised(self, error: Exception, entry: Entry) -> Exception:
         """Remember which entry an exception came from, in case it ends the run."""
@@ -236,10 +251,10 @@ class Replay(Scheduler):
                     "failed", error=Failure("TimeoutError", "the run exceeded its timeout", "", "timeout")
                 )
         except BaseException as error:
-            outcome = Outcome("failed", error=self._failure(error))
+            outcome = _continuation(error) or Outcome("failed", error=self._failure(error))
         self.returned = True
         await self._end_branches(failed=outcome.status == "failed")
-        while outcome.status != "completed" and self.compensations:
+        while outcome.status in ("failed", "cancelled") and self.compensations:
             try:
                 await self.compensations.pop()()
             except Exception as error:
@@ -292,6 +307,13 @@ class Replay(Scheduler):
                 if known is cause:
                     return failure if known is error else Failure.of(error, failure.position)
         return Failure.of(error)
+
+
+def _continuation(error: BaseException) -> Outcome | None:
+    if isinstance(error, BaseExceptionGroup):  # from a TaskGroup
+        outcomes = [_continuation(one) for one in error.exceptions]
+        return outcomes[0] if all(outcomes) else None
+    return Outcome("pending", error.args[0]) if isinstance(error, ContinueAsNew) else None
 
 
 def label(kind: str, name: str) -> str:
