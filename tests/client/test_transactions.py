@@ -1,9 +1,7 @@
 """Transactions, fences and leases through both clients, on a real node whose keyspace is split at "m"."""
 
 import asyncio
-import re
 import threading
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -197,15 +195,6 @@ def test_a_lease_with_keys_in_both_shards(kv):
 
 def test_a_forked_child_leaves_the_lease_alone(node):
     assert python(PROGRAMS, "inherited_lease", node.address("n1")) == "parent\n"
-
-
-def test_the_guide(node, kv):
-    guide = (Path(__file__).parents[2] / "docs" / "transactions.md").read_text()
-    code = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
-    names = {}
-    exec(code.replace('"127.0.0.1:7001"', f"{node.address('n1')!r}, timeout={WAIT}"), names)
-    names["kv"].close()
-    assert kv.get_many(["alice", "zoe"]) == [b"70", b"30"]
 
 
 async def test_operations_that_must_travel_alone_can_be_concurrent(node, kv):

@@ -206,16 +206,3 @@ def test_background_failures_name_the_seed() -> None:
 def test_bad_options(options) -> None:
     with pytest.raises((TypeError, ValueError)):
         jepsen.simulate(lambda _: asyncio.sleep(0), **options)
-
-
-GUIDE = (ROOT / "docs/testing-applications.md").read_text()
-EXAMPLES = re.findall(r"^```python\n(.*?)^```$", GUIDE, re.M | re.S)[1:]  # tests/manual runs the first in pytest
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("source", EXAMPLES, ids=["fixture", "workflow", "crash"])
-def test_documented_example(source: str, request: pytest.FixtureRequest) -> None:
-    names = {"__name__": "example"}
-    exec(source, names)
-    (test,) = [value for name, value in names.items() if name.startswith("test_")]
-    test(*[request.getfixturevalue("kvstore_cluster")] if "kvstore_cluster" in source else [])

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
-from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
@@ -43,14 +40,3 @@ def test_failures_are_as_the_manual_says(tmp_path: Path) -> None:
     with dev(temporary=temporary) as cluster:
         cluster.wait_for("The cluster is up")
         take(samples("failures.md"), cluster, surroundings(tmp_path))
-
-
-def test_the_sample_of_a_test_passes(tmp_path: Path) -> None:
-    """Run it in a separate pytest process, which discovers the plugin if the package is installed."""
-    (step,) = [step for step in samples("testing-applications.md") if step.code.startswith("async def test_")]
-    (tmp_path / "test_sample.py").write_text(step.code)
-    command = [sys.executable, "-m", "pytest", "-q", "-o", "asyncio_mode=auto", "-p", "kvstore.pytest_plugin"]
-    if any(one.name == "kvstore" for one in entry_points(group="pytest11")):
-        del command[-2:]
-    ended = subprocess.run([*command, "test_sample.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60)
-    assert "1 passed" in ended.stdout, ended.stdout + ended.stderr

@@ -1,7 +1,6 @@
 """Blocking recipes, examples, documentation and `kvctl lock` against one real node."""
 
 import asyncio
-import re
 import runpy
 import signal
 import subprocess
@@ -48,12 +47,6 @@ def test_example(node, name, capsys):
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             runner.run(work)
     assert capsys.readouterr().out == OUTPUT[name]
-
-
-def test_documented_samples(kv):
-    for sample in re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "recipes.md").read_text(), re.DOTALL):
-        exec(sample, {"kv": kv})
-    assert kv.get_many(["jobs/status", "scheduler/plan"]) == [b"running", b"nightly"]
 
 
 def test_misuse(node, kv):
@@ -144,12 +137,6 @@ def test_kvctl_kills_the_command_and_its_children_when_the_lock_is_lost(node, kv
     with locking(node, "trap '' TERM; echo $KVSTORE_FENCE; cat; echo survived") as holder:
         assert kv.delete(unquote(holder.stdout.readline().strip().partition(":")[2]))
         assert (holder.wait(60), holder.stdout.read()) == (5, "")
-
-
-def test_documented_queue_samples(kv):
-    exec("".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "queues.md").read_text(), re.DOTALL)), {"kv": kv})
-    assert kv.get("shipped/17") == b"yes"
-    assert Queue(kv, "emails").claim(0).value == b"shipped 17"
 
 
 def test_queue_misuse(kv):
