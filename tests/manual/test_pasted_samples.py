@@ -28,6 +28,7 @@ ON_THREE_NODES = {
 # Their shell samples install, configure or start a cluster.
 OWN_CLUSTER = {"etcd.md", "installing.md", "keyspaces.md", "security.md"}
 GUIDES = ("workflows.md", "workers.md", "queues.md", "recipes.md", "transactions.md", "testing-applications.md")
+ROOT_TOKEN = "r" * 32
 STORED = {
     "queues.md": {"shipped/17": b"yes"},
     "recipes.md": {"jobs/status": b"running", "scheduler/plan": b"nightly"},
@@ -95,6 +96,10 @@ def test_samples_run(page, tmp_path):
             code = re.sub(r"127\.0\.0\.1:700\d", node.endpoints[0].removeprefix("http://"), text)
             if language == "text":
                 assert matches(code, printed), printed
+            elif code.startswith("kvctl tokens"):
+                with ThreadedCluster(nodes=1, root_tokens=(ROOT_TOKEN,)) as secured:
+                    variables = f"KVCTL_ENDPOINTS={secured.endpoints[0]}", f"KVCTL_TOKEN={ROOT_TOKEN}"
+                    printed = run(number, "env", *variables, "bash", "-ec", code)
             elif language == "sh":
                 printed = run(number, "bash", "-ec", code)
             elif re.search(r"^(async )?def test_", code, re.MULTILINE):

@@ -1,23 +1,26 @@
-"""The Python samples of docs/workflows.md work as written."""
+"""The versioning sample of docs/workflows.md upgrades a sleeping run. tests/manual runs every sample."""
 
 import asyncio
 import re
+import sys
 from pathlib import Path
+from types import ModuleType
 
 import jepsen
-from kvstore.testing import ThreadedCluster
 from kvstore.workflows import Worker, Workflows
 
 GUIDE = Path(__file__).parents[2] / "docs" / "workflows.md"
 
 
-def test_samples(capsys):
-    code, names = "\n".join(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)), {}
-    with ThreadedCluster(nodes=1) as node:
-        exec(code.replace("127.0.0.1:7001", node.endpoints[0]), names)
+def test_versioning(capsys, monkeypatch):
+    first, *others = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    hello, names = ModuleType("hello"), {}
+    monkeypatch.setitem(sys.modules, "hello", hello)
+    exec(first, vars(hello))
+    exec(next(code for code in others if "def welcome_patched" in code), names)
 
     async def old_worker(cluster):
-        async with cluster.client() as kv, Worker(kv, [names["welcome"]]):
+        async with cluster.client() as kv, Worker(kv, [hello.welcome]):
             await asyncio.Event().wait()
 
     async def upgrade_during_the_sleep(cluster):
@@ -30,7 +33,6 @@ def test_samples(capsys):
                 assert await runs.result(old) == "Hello, Ada!"
                 assert await runs.result(await runs.start(names["welcome_patched"], "Bo")) == "Hello, Bo!"
                 assert await runs.result(await runs.start("welcome", "Cy")) == "Hello, Cy"
-            assert await kv.get("guests") == b"1"
 
     jepsen.simulate(upgrade_during_the_sleep, seeds=1, faults=False)
-    assert capsys.readouterr().out == "greeting Ada\ngreeting Bo\ngreeting Cy\n"
+    assert capsys.readouterr().out == "greeting Ada\ngreeting host\ngreeting Bo\ngreeting Cy\n"
