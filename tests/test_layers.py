@@ -195,6 +195,8 @@ def test_every_third_party_import_is_a_dependency() -> None:
         assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.transport.http2"
         if _name(path) == "kvstore.archive.s3":
             packages -= {"boto3", "botocore"}  # the s3 extra
+        if _name(path) == "kvstore.workflows.tracing":
+            packages -= {"opentelemetry"}  # the otel extra
         imported |= packages - etcd_extra if _name(path).startswith("kvstore.api.etcd") else packages
     foreign = imported - set(sys.stdlib_module_names) - {"raft", "kvstore"} - optional
     assert foreign <= named, foreign - named

@@ -58,6 +58,17 @@ def test_a_message_can_not_forge_a_second_line(sink: Sink) -> None:
     assert len(sink.lines()) == 1
 
 
+def test_control_characters_are_escaped_everywhere(sink: Sink) -> None:
+    text = "a\x1b[2J\x9b2J\rb\x85c\u2028d\u202ee\x7f\x0b"
+    log.error("%s", text, extra={"run_id": text, text: 1}, exc_info=ValueError(text))
+    assert all(line.isprintable() for line in sink.stream.getvalue().split("\n"))
+    if isinstance(sink.handler.formatter, logs.JsonFormatter):
+        parsed = json.loads(sink.stream.getvalue())
+        assert (parsed["message"], parsed["run_id"], parsed["exception"]) == (text, text, f"ValueError: {text}")
+    else:
+        assert sink.stream.getvalue().count(ascii(text)[1:-1]) == 4
+
+
 def test_a_traceback_stays_with_its_line(sink: Sink) -> None:
     try:
         raise ValueError("deep")

@@ -2,12 +2,14 @@
 
 Invariant: one record is one line, whatever a message contains; a traceback stays inside the line in JSON and is
            indented in text.
+Invariant: no character that controls a terminal, ends a line or reverses text is written as it is.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 import sys
 import time
 from collections.abc import Mapping
@@ -16,6 +18,7 @@ from typing import Any, TextIO
 import orjson
 
 _STANDARD = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:
@@ -32,9 +35,9 @@ def _short(logger: str) -> str:
 
 
 def _one_line(text: str) -> str:
-    if "\n" not in text and "\r" not in text:
+    if not _CONTROL.search(text):
         return text
-    return text.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r")
+    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text.replace("\\", "\\\\"))
 
 
 class TextFormatter(logging.Formatter):
@@ -45,11 +48,11 @@ class TextFormatter(logging.Formatter):
         self.node = node
 
     def format(self, record: logging.LogRecord) -> str:
-        fields = "".join(f" {name}={_one_line(str(value))}" for name, value in _fields(record).items())
+        fields = "".join(_one_line(f" {name}={value!s}") for name, value in _fields(record).items())
         message = _one_line(record.getMessage())
         line = f"{_time(record)} {record.levelname:<7} {self.node} {_short(record.name)}: {message}{fields}"
         if record.exc_info:
-            line += "\n    " + self.formatException(record.exc_info).replace("\n", "\n    ")
+            line += "".join(f"\n    {_one_line(part)}" for part in self.formatException(record.exc_info).split("\n"))
         return line
 
 
@@ -73,9 +76,10 @@ class JsonFormatter(logging.Formatter):
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         try:
-            return orjson.dumps(line, default=_plain, option=orjson.OPT_NON_STR_KEYS).decode()
+            text = orjson.dumps(line, default=_plain, option=orjson.OPT_NON_STR_KEYS).decode()
         except TypeError:  # a number beyond 64 bits, or a name of a file that is no UTF-8: slower, but never lost
-            return json.dumps(line, default=_plain)
+            text = json.dumps(line, default=_plain)
+        return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def _plain(value: Any) -> Any:
