@@ -198,6 +198,12 @@ def _workflow_parameters() -> Json:
         "runId": _path("id", {**text, "maxLength": ID_BYTES_MAX}, "Run id, percent-encoded, including its slashes."),
         "runStatus": _query("status", {"type": "string", "enum": list(STATUSES)}, "Only runs with this status."),
         "runName": _query("name", {**text, "maxLength": NAME_BYTES_MAX}, "Only runs of this workflow."),
+        "runTag": _query(
+            "tag",
+            {"type": "array", "items": {"type": "string"}},
+            "NAME=VALUE: only runs with this tag. Repeat the parameter to require several.",
+        ),
+        "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
         "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
         "retryForce": _query("force", {"type": "boolean"}, "Retry even if cleanup steps ran after the failure."),

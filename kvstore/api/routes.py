@@ -257,7 +257,7 @@ _DATA = (
 _WORKFLOWS = (
     Route("GET /v1/workflows/{keyspace}", Need.GRANT, lambda api: api.workflows.listing, "listRuns",
           "List one page of runs, newest first.",
-          _ok("RunPage"), _WRITE, "keyspace runStatus runName runLimit cursor timeout"),
+          _ok("RunPage"), _WRITE, "keyspace runStatus runName runTag runLimit cursor timeout"),
     Route("POST /v1/workflows/{keyspace}", Need.GRANT, lambda api: api.workflows.start, "startRun",
           "Start a run, unless its id exists.",
           {**_ok("RunStarted"), "201": _ok("RunStarted", "The run is new.")["200"]}, _WRITE,
@@ -265,6 +265,9 @@ _WORKFLOWS = (
     Route("GET /v1/workflows/{keyspace}/{id}", Need.GRANT, lambda api: api.workflows.show, "showRun",
           "Read a run with its timeline. Times are Unix seconds.",
           _ok("RunDetail"), _WRITE, "keyspace runId timeout"),
+    Route("GET /v1/workflows/{keyspace}/{id}/published/{name}", Need.GRANT, lambda api: api.workflows.published,
+          "readPublished", "Read the value that a run last published under a name.",
+          _ok("RunPublished"), _WRITE, "keyspace runId publishedName timeout"),
     Route("DELETE /v1/workflows/{keyspace}/{id}", Need.GRANT, lambda api: api.workflows.delete, "deleteRun",
           "Delete a finished run.",
           _ok("RunDeleted"), _WRITE, "keyspace runId runForce timeout"),

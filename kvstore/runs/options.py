@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -11,11 +12,13 @@ from msgspec.structs import replace
 from kvstore.base.errors import Invalid
 from kvstore.runs.limits import DELAY_SECONDS_MAX, PRIORITY_MAX
 from kvstore.runs.records import Run
+from kvstore.runs.tags import checked_tags
 
 
 class StartOptions(NamedTuple):
     priority: int = 0
     delay: float | timedelta | None = None
+    tags: Mapping[str, str] | None = None
 
     def apply(self, run: Run) -> Run:
         """The new run with these options. Raises Invalid."""
@@ -23,6 +26,8 @@ class StartOptions(NamedTuple):
             raise Invalid(
                 f"the priority must be an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}, not {self.priority!r:.60}"
             )
+        if tags := checked_tags(self.tags):
+            run = replace(run, tags=tags)
         if self.priority:
             run = replace(run, priority=self.priority)
         if self.delay is not None and (delay := _seconds(self.delay)) > 0:

@@ -23,6 +23,7 @@ from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows import payload, tracing
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
+from kvstore.workflows.published import wait_published
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
 
@@ -49,15 +50,17 @@ class Workflows(Recipe[C]):
         id: str | None = None,
         priority: int = 0,
         delay: Duration | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> str:
         """Start a run and return its id, which is random by default.
 
-        Runs with a higher `priority` go first. The run begins no earlier than `delay` seconds from now.
+        Runs with a higher `priority` go first. The run begins no earlier than `delay` seconds from now. `list` finds
+        it by its `tags`.
 
         If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
         outcome, the error's `detail` is the id with which to repeat the call.
         """
-        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay))
+        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay, tags))
         try:
             with tracing.starting(run) as run:
                 await self._create(kv, run, arguments)
@@ -77,6 +80,7 @@ class Workflows(Recipe[C]):
         id: str | None = None,
         priority: int = 0,
         delay: Duration | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> Coroutine[Any, Any, str]: ...
     @overload
     def start_in(
@@ -87,6 +91,7 @@ class Workflows(Recipe[C]):
         id: str | None = None,
         priority: int = 0,
         delay: Duration | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> str: ...
     def start_in(
         self,
@@ -96,11 +101,12 @@ class Workflows(Recipe[C]):
         id: str | None = None,
         priority: int = 0,
         delay: Duration | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> Coroutine[Any, Any, str] | str:
         """As `start`, but the run starts only if the transaction commits."""
         if not isinstance(txn, Transaction | SyncTransaction):
             raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
-        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay))
+        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
         def write(existing: bytes | None) -> str:
@@ -131,6 +137,16 @@ class Workflows(Recipe[C]):
         if type is None and (workflow := self._started.get((run.name, run.version))):
             return workflow.signature.decode_result(found)
         return payload.decode(found, Any if type is None else type, f"the result of run {id!r}")
+
+    @bridged
+    async def published(self, kv: Client, id: str, name: str, timeout: float | None = None, *, type: Any = None) -> Any:
+        """Return the value that the run last published under `name`, decoded as `type`.
+
+        If there is none yet, wait for it. Raises NotPublished if the run finishes first, RunPaused if it pauses, or
+        TimeoutError after `timeout` seconds.
+        """
+        data = await wait_published(kv, id, name, checked_timeout(timeout))
+        return payload.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
 
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:

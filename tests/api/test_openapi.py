@@ -137,6 +137,7 @@ CROSS_RULES = re.compile(
     "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
+    "|(a|the|the value of) tag|there are [0-9]+ tags"
     "|(malformed body: )?an etcd keyspace cannot"
     "|a transaction needs|malformed transaction: Invalid base64|pin requires revision|since requires the pin"
     "|the range is empty|since must not be later|at cannot be combined|.* is in the future|.* the years 1970 to 9999"

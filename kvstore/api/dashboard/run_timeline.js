@@ -86,17 +86,24 @@ function showTimeline(run) {
 /* `run` is null while none is shown. */
 function showRun(run) {
   for (const part of document.querySelectorAll(".of-run")) part.hidden = !run;
-  const identity = run && `${runs.path} ${run.created_at}`;
+  const identity = run && `${runs.path} ${run.created_at} ${run.generation}`;
   if (identity !== timeline.run) {
     Object.assign(timeline, { run: identity, rows: TIMELINE_ROWS });
     keyed(byId("run-entries"), []);
   }
+  const published = Object.entries(run?.published ?? {});
+  byId("run-publications").hidden = !published.length;
+  keyed(byId("run-published"), published, ([name]) => name, () => el("div", {}, el("dt", {}), el("dd", {})), ({ children }, [name, value]) => {
+    setText(children[0], name);
+    fill(children[1], JSON.stringify(value), () => [payloadBlock(value)]);
+  });
   if (!run) return;
   const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested}`;
   fill(byId("run-facts"), state, () => factList({
     Status: statusPill(run.status), Workflow: run.name, Version: run.version?.toString(), Started: dateTime(run.created_at),
     Duration: el("span", { id: "run-duration" }), Activity: !run.error && runActivity(run), Parent: run.parent && runLink(run.parent),
     Cancellation: run.cancel_requested && !run.finished_at && "requested", Retries: run.retries, "Kept until": run.expires_at && dateTime(run.expires_at),
+    Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),
   }));
   setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
   fill(byId("run-error"), state, () => (run.error ? [

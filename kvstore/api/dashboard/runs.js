@@ -2,7 +2,7 @@
    It polls, because a watch on all runs would carry every journal write of the keyspace.
    Invariant: one request is in flight at most, and only while the view is visible. */
 const RUNS_PER_PAGE = 25, RUN_REFRESH_MS = 1_000, RUNS_REFRESH_MS = 2_000, RUNS_TIMEOUT_MS = 10_000;
-const RUN_FIELDS = ["keyspace", "status", "name", "cursor", "run"];
+const RUN_FIELDS = ["keyspace", "status", "name", "tag", "cursor", "run"];
 const RUN_LEVELS = { running: "active", paused: "warning", retrying: "warning", completed: "good", failed: "bad" };
 /* `query` mirrors the address. `newer` maps a page's cursor to that of the page before it. */
 const runs = { query: {}, path: "", data: null, problem: null, poll: null, newer: new Map() };
@@ -16,6 +16,8 @@ const setText = (element, text) => fill(element, text, () => [text]);
 const queryText = (fields) => new URLSearchParams(Object.entries(fields).filter(([, value]) => value)).toString();
 const runsAddress = (changes) => `#/workflows?${queryText({ ...runs.query, keyspace: runsKeyspace(), ...changes })}`;
 const runLink = (id) => el("a", { class: "key", href: runsAddress({ run: id }), title: id }, id);
+const tagLinks = (run) => Object.entries(run.tags ?? {}).map((pair) => pair.join("="))
+  .map((tag) => el("a", { class: "tag", href: runsAddress({ tag, run: "", cursor: "" }), title: tag }, tag));
 const goToRuns = (changes) => { location.hash = runsAddress(changes); };
 
 /* The keyspaces whose runs the caller may read. */
@@ -30,13 +32,14 @@ function openRuns(fields) {
   if (!runs.query.cursor) runs.newer.clear();
   byId("runs-status").value = runs.query.status;
   byId("runs-name").value = runs.query.name;
+  byId("runs-tag").value = runs.query.tag;
 }
 
 /* The request for the current address, or "" while there is none to make. */
 function runsPath() {
   if (!runKeyspaces().length) return "";
-  const { run, status, name, cursor } = runs.query, base = `/v1/workflows/${encodeURIComponent(runsKeyspace())}`;
-  return run ? `${base}/${encodeURIComponent(run)}` : `${base}?${queryText({ status, name, cursor, limit: RUNS_PER_PAGE })}`;
+  const { run, status, name, tag, cursor } = runs.query, base = `/v1/workflows/${encodeURIComponent(runsKeyspace())}`;
+  return run ? `${base}/${encodeURIComponent(run)}` : `${base}?${queryText({ status, name, tag, cursor, limit: RUNS_PER_PAGE })}`;
 }
 
 /* Keeps the digits of integers that a JavaScript number would round. */
@@ -82,7 +85,7 @@ function showRunList(page) {
   const table = byId("runs"), labels = [...table.tHead.rows[0].cells].map((cell) => cell.textContent);
   table.hidden = !page?.runs.length;
   keyed(table.tBodies[0], page?.runs ?? [], (run) => run.id, () => el("tr", {}, ...labels.map((label) => el("td", { "data-label": label }))), ({ cells }, run) => {
-    fill(cells[0], runs.path, () => [runLink(run.id)]);
+    fill(cells[0], `${runs.path} ${run.created_at}`, () => [runLink(run.id), el("div", { class: "tags" }, ...tagLinks(run))]);
     setText(cells[1], run.name);
     fill(cells[2], run.status, () => [statusPill(run.status)]);
     setText(cells[3], dateTime(run.created_at));
@@ -103,7 +106,7 @@ function runsNote() {
   if (query.run || data.runs.length) return "";
   if (data.cursor) return "No matching runs so far. Select Older to continue.";
   if (query.cursor) return "No older runs.";
-  return query.status || query.name ? "No matching runs." : "This keyspace has no runs. Start one with: kvctl workflows start NAME";
+  return query.status || query.name || query.tag ? "No matching runs." : "This keyspace has no runs. Start one with: kvctl workflows start NAME";
 }
 
 function showRuns() {
@@ -134,12 +137,14 @@ function turnRunsPage(step) {
 
 function filterRuns(event) {
   event.preventDefault();
-  goToRuns({ keyspace: byId("runs-keyspace").value, status: byId("runs-status").value, name: byId("runs-name").value, cursor: "" });
+  goToRuns({ keyspace: byId("runs-keyspace").value, status: byId("runs-status").value, name: byId("runs-name").value, tag: byId("runs-tag").value, cursor: "" });
 }
 
 byId("runs-filter").addEventListener("change", filterRuns);
-byId("runs-filter").addEventListener("submit", filterRuns);
-byId("runs-name").addEventListener("input", (event) => { if (!event.target.value) filterRuns(event); });
+for (const field of [byId("runs-name"), byId("runs-tag")]) {
+  field.addEventListener("input", (event) => { if (!field.value) filterRuns(event); });
+  field.addEventListener("keydown", (event) => { if (event.key === "Enter") filterRuns(event); }); // a form with two fields and no button does not submit
+}
 byId("runs-open").addEventListener("submit", (event) => {
   event.preventDefault();
   goToRuns({ run: byId("runs-id").value });

@@ -90,8 +90,13 @@ def segment_of(request: web.Request, position: int) -> str:
     return request.rel_url.raw_path.split("/")[position]
 
 
-def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
-    """The query's parameters as bytes; `+` is a space, as in forms. Raises Invalid."""
+def query_of(
+    request: web.Request, allowed: frozenset[str], repeated: Mapping[str, list[bytes]] | None = None
+) -> dict[str, bytes]:
+    """The query's parameters as bytes; `+` is a space, as in forms. Raises Invalid.
+
+    The values of an allowed parameter that has a list in `repeated` are appended to that list instead.
+    """
     raw = request.rel_url.raw_query_string
     if not raw:
         return {}
@@ -106,7 +111,11 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
             raise Invalid(f"unknown query parameter {name[:64]!r}; supported: {known}")
         if name in parameters:
             raise Invalid(f"the query parameter {name} is given twice")
-        parameters[name] = decode_percent(value_text.replace("+", " "), f"query parameter {name}")
+        value = decode_percent(value_text.replace("+", " "), f"query parameter {name}")
+        if repeated and name in repeated:
+            repeated[name].append(value)
+        else:
+            parameters[name] = value
     return parameters
 
 

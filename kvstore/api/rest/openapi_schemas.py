@@ -83,6 +83,7 @@ def _workflow_schemas() -> Json:
         "RunStarted": _object({"id": _TEXT, "created": flag}),
         "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
         "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),
+        "RunPublished": _object({"id": _TEXT, "status": _TEXT, "name": _TEXT, "value": {}}),
         "RunRetried": _object({"id": _TEXT}),
         "RunDeleted": _object({"id": _TEXT, "deleted": flag}),
     }

@@ -8,10 +8,21 @@ from typing import Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.base.errors import Invalid
-from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
+from kvstore.base.errors import Invalid, NotFound
+from kvstore.runs import records
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import (
+    DELAY_SECONDS_MAX,
+    ID_BYTES_MAX,
+    NAME_BYTES_MAX,
+    PAYLOAD_BYTES_MAX,
+    PRIORITY_MAX,
+    TAG_VALUE_BYTES_MAX,
+    TAGS_MAX,
+)
+from kvstore.runs.options import StartOptions
 from kvstore.runs.queries import describe
-from kvstore.runs.store import Store
+from kvstore.runs.store import Store, require
 from kvstore.runs.views import to_json, value_of
 
 DECODED_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX  # the input and result come first, so they always fit
@@ -19,15 +30,22 @@ _ENTRIES_PER_TURN = 250
 
 Id = Annotated[str, msgspec.Meta(min_length=1, max_length=ID_BYTES_MAX)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+TagValue = Annotated[str, msgspec.Meta(max_length=TAG_VALUE_BYTES_MAX)]
 
 
 class StartRun(msgspec.Struct, forbid_unknown_fields=True):
-    """`input` is the workflow's only argument. Use `args` instead for several."""
+    """`input` is the workflow's only argument. Use `args` instead for several. `delay` is in seconds."""
 
     name: Name
     id: Id | msgspec.UnsetType = msgspec.UNSET
     input: Any = msgspec.UNSET
     args: list[Any] | msgspec.UnsetType = msgspec.UNSET
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    delay: Annotated[float, msgspec.Meta(ge=0, le=DELAY_SECONDS_MAX)] = 0
+    tags: Annotated[dict[Name, TagValue], msgspec.Meta(max_length=TAGS_MAX)] = {}
+
+    def options(self) -> StartOptions:
+        return StartOptions(self.priority, self.delay, self.tags)
 
     def payload(self) -> bytes:
         if self.input is msgspec.UNSET:
@@ -53,6 +71,15 @@ def _payload(value: Any) -> bytes:
         return msgspec.msgpack.encode(value)
     except (OverflowError, RecursionError) as error:
         raise Invalid(f"the payload cannot be stored: {error}") from None
+
+
+async def published_document(store: Store, run_id: str, name: str) -> Any:
+    key = RunKeys(run_id).published(name)
+    run = (await require(store, run_id)).run
+    if (found := await store.get_record(key)) is None:
+        raise NotFound(f"run {run_id!r} has not published {name!r}; its status is {run.status}")
+    value = value_of(records.decode(records.Published, found.value).value)
+    return {"id": run_id, "status": run.status, "name": name, "value": to_json(value)}
 
 
 async def detail_document(store: Store, run_id: str) -> Any:

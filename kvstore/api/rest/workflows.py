@@ -26,7 +26,7 @@ from kvstore.api.rest.arguments import (
 )
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.ranges import RangeEndpoint
-from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document
+from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document, published_document
 from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
@@ -35,6 +35,7 @@ from kvstore.meta.policy import Access
 from kvstore.runs import control, queries
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.tags import parse_tags
 from kvstore.runs.transitions import new_run
 from kvstore.runs.views import to_json
 from kvstore.service.protocol import DataService
@@ -54,20 +55,27 @@ class WorkflowEndpoint:
         self._now = SystemClock().wall_ms
 
     async def listing(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "read", "status", "name", "cursor", "limit")
+        texts: list[bytes] = []
+        store, query = self._begin(request, "read", "status", "name", "tag", "cursor", "limit", tag=texts)
+        tags = parse_tags(_text(text, "tag") for text in texts)
         filters = {name: _text(query[name], name) for name in ("status", "name", "cursor") if name in query}
         limit = integer_in(query, "limit", PAGE_DEFAULT, low=1, high=LIST_RUNS_MAX)
-        return document(request, to_json(await queries.list_runs(store, limit=limit, **filters)))
+        return document(request, to_json(await queries.list_runs(store, tags=tags, limit=limit, **filters)))
 
     async def show(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "read")
         return document(request, await detail_document(store, _run_id(request)))
 
+    async def published(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "read")
+        name = _text(decode_percent(segment_of(request, 6), "name"), "name")
+        return document(request, await published_document(store, _run_id(request), name))
+
     async def start(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
         run = new_run(body.id or default_id, body.name, nonce=secrets.token_hex(8), now=self._now())
-        created = await control.start(store, run, body.payload())
+        created = await control.start(store, body.options().apply(run), body.payload())
         return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
 
     async def signal(self, request: web.Request) -> web.Response:
@@ -102,9 +110,11 @@ class WorkflowEndpoint:
             deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id, "deleted": deleted})
 
-    def _begin(self, request: web.Request, access: Access, *parameters: str) -> tuple[RunStore, dict[str, bytes]]:
+    def _begin(
+        self, request: web.Request, access: Access, *parameters: str, **repeated: list[bytes]
+    ) -> tuple[RunStore, dict[str, bytes]]:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
-        query = query_of(request, frozenset({*parameters, "timeout_ms"}))
+        query = query_of(request, frozenset({*parameters, "timeout_ms"}), repeated)
         if access == "write":
             refuse_conditions(request)
         service = self._service.acting_for(caller_of(request))

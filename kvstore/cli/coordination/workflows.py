@@ -62,14 +62,17 @@ def workflows() -> None:
 @click.argument("name")
 @click.option("--id", "run_id", metavar="ID", help="If this run exists, nothing changes. [default: random]")
 @click.option("--input", "arguments", metavar="JSON", type=parse_json, help="The workflow's one argument.")
+@click.option("--priority", type=int, default=0, show_default=True, help="Runs with a higher one go first.")
+@click.option("--delay", type=float, metavar="SECONDS", help="Begin no earlier than this.")
+@tag_option("A tag by which to list the run.")
 @kvctl_command
-async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None) -> None:
+async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None, **options: Any) -> None:
     """Start a run of the workflow NAME, and print its id.
 
     Exits with 4 if the id belongs to another workflow.
     """
     async with _connect(target) as (client, runs):
-        run_id = await runs.start(name, *arguments or (), id=run_id)
+        run_id = await runs.start(name, *arguments or (), id=run_id, **options)
         _print(target, {"id": run_id, "name": name}, visible(run_id))
         await _warn_without_worker(target, client, run_id)
 
