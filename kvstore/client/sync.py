@@ -138,6 +138,18 @@ class SyncClient:
         self._opened: dict[tuple[int, int], _Opened] = {}  # by process
         self._open()
 
+    @classmethod
+    def _like(cls, client: Client) -> Self | None:
+        """A client with the same settings, which connects on its first call. None if it has a custom connector."""
+        if client._connector is not None:
+            return None
+        self = object.__new__(cls)
+        self._template = copy.deepcopy(client)
+        self._stale_reads = client.read_mode == "stale"
+        self._custom_connector = self._closed = False
+        self._opened = {}
+        return self
+
     # -- lifecycle
     def close(self) -> None:
         """End the calls in flight and close the connections of this process. Other processes are not affected."""

@@ -36,6 +36,7 @@ from kvstore.workflows.primitives import (
     sleep,
     wait_signal,
 )
+from kvstore.workflows.testing import step_context
 from kvstore.workflows.worker import Worker
 
 __all__ = [
@@ -69,6 +70,7 @@ __all__ = [
     "publish",
     "sleep",
     "step",
+    "step_context",
     "wait_signal",
     "workflow",
 ]

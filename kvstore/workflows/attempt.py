@@ -16,7 +16,7 @@ from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthen
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
-from kvstore.workflows import failures, logs, tracing
+from kvstore.workflows import failures, logs, step_clients, tracing
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.errors import FailRun, PayloadError
@@ -54,7 +54,13 @@ class Attempt:
             self._entry = replace(self._entry, error=last.error)
         run = journal.run
         self._context = RunContext(
-            run.id, run.name, digest(run, call.position, call.name), number, step=call.name, _publish=self._publish
+            run.id,
+            run.name,
+            digest(run, call.position, call.name),
+            number,
+            step=call.name,
+            _kv=lambda: step_clients.for_step(journal.kv),
+            _publish=self._publish,
         )
         self._variables = call.variables
         self._span: Any = None

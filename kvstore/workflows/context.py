@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import Any
 
 from kvstore.runs.records import Run
 from kvstore.workflows import logs
@@ -19,7 +20,15 @@ class RunContext:
     idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
     step: str = field(default="", kw_only=True)  # in a step: its name
+    _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
     _publish: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
+
+    @property
+    def kv(self) -> Any:
+        """In a step: the worker's Client, or a SyncClient in a plain function. Do not close it."""
+        if self._kv is None:
+            raise RuntimeError("workflow code cannot use current().kv: move the call into a step")
+        return self._kv()
 
     @property
     def logger(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from types import MethodType
 from typing import (
     Any,
     Concatenate,
@@ -17,6 +18,7 @@ from typing import (
     NamedTuple,
     ParamSpec,
     Protocol,
+    Self,
     TypedDict,
     TypeVar,
     Unpack,
@@ -30,7 +32,7 @@ from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry
-from kvstore.workflows import failures
+from kvstore.workflows import failures, methods, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
@@ -38,7 +40,9 @@ from kvstore.workflows.payload import Signature
 from kvstore.workflows.replay import Replay, running
 
 P = ParamSpec("P")
+Q = ParamSpec("Q")
 R = TypeVar("R")
+S = TypeVar("S")
 Duration = float | timedelta
 Errors = type[Exception] | tuple[type[Exception], ...]
 
@@ -68,17 +72,37 @@ def _count(value: int, what: str) -> int:
 
 class _Definition:
     def __init__(self, function: Callable[..., Any], name: str | None, kind: str) -> None:
+        function, self.receiver = methods.unwrap(function)  # None once it is bound
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"@{kind} takes a function that is not a generator, and options by keyword")
         functools.update_wrapper(cast(Any, self), function, updated=())
         self.function = function
+        self._identity: tuple[int, ...] = (id(self),)
         self.name: str = getattr(function, "__name__", "") if name is None else name
         escape_name(self.name, f"{kind} name")
         self._label = f"{kind} {self.name!r}"
-        self.signature = Signature(function, self._label)
+        self.signature = Signature(MethodType(function, self) if self.receiver else function, self._label)
 
     def __repr__(self) -> str:
         return f"<{self._label}>"
+
+    def __eq__(self, other: object) -> bool:
+        """As with methods, each access creates a new object, which equals the others of the same instance."""
+        return isinstance(other, _Definition) and self._identity == other._identity
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
+
+    def _bound(self, instance: object, owner: type | None = None) -> Self:
+        """Invariant: the instance is part of the function, so it is never copied or stored with the arguments."""
+        if self.receiver == "cls" and not isinstance(instance, type):
+            instance = owner
+        if self.receiver is None or instance is None:
+            return self
+        bound = copy.copy(self)
+        bound.function, bound.receiver = MethodType(self.function, instance), None
+        bound._identity = (*self._identity, id(instance))
+        return bound
 
     def _result(self, replay: Replay, entry: Entry) -> Any:
         try:
@@ -103,7 +127,7 @@ class Workflow(_Definition, Generic[P, R]):
         on_error: Literal["fail", "pause"] = "fail",
     ) -> None:
         super().__init__(function, name, "workflow")
-        if not inspect.iscoroutinefunction(function):
+        if not inspect.iscoroutinefunction(self.function):
             raise TypeError(f"{self._label} must be defined with `async def`")
         if cron is not None:
             Schedule(cron, timezone)
@@ -116,7 +140,23 @@ class Workflow(_Definition, Generic[P, R]):
             raise ValueError(f'on_error must be "fail" or "pause", not {on_error!r:.60}')
         self.on_error = on_error
 
+    @overload
+    def __get__(
+        self: Workflow[Concatenate[type[S], Q], R], instance: S | None, owner: type[S], /
+    ) -> Workflow[Q, R]: ...
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self: Workflow[Concatenate[S, Q], R], instance: S, owner: type, /) -> Workflow[Q, R]: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
+    def __get__(self, instance: Any, owner: Any = None, /) -> Any:
+        return self._bound(instance, owner)
+
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        if self.receiver is not None and args:
+            method: Any = self._bound(args[0], type(args[0]))
+            return cast(R, await method(*args[1:], **kwargs))
         replay = running(self._label, ": start a run with Workflows(kv).start()")
         entry = await replay.call("child", self.name, (self.version, self.signature.encode_arguments(args, kwargs)))
         if entry.status != "completed":
@@ -154,9 +194,24 @@ class Step(_Definition, Generic[P, R]):
         if not all(isinstance(one, type) and issubclass(one, Exception) for one in self.no_retry):
             raise TypeError(f"no_retry must be an exception class or a tuple of them, not {no_retry!r:.60}")
         self.transactional = transactional
-        self.threaded = not transactional and not inspect.iscoroutinefunction(function)
+        self.threaded = not transactional and not inspect.iscoroutinefunction(self.function)
+        self.function = testing.with_context(self.function, self.name)
+
+    @overload
+    def __get__(self: Step[Concatenate[type[S], Q], R], instance: S | None, owner: type[S], /) -> Step[Q, R]: ...
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self: Step[Concatenate[S, Q], R], instance: S, owner: type, /) -> Step[Q, R]: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
+    def __get__(self, instance: Any, owner: Any = None, /) -> Any:
+        return self._bound(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        if self.receiver is not None and args:
+            method: Any = self._bound(args[0], type(args[0]))
+            return cast(R, await method(*args[1:], **kwargs))
         if (context := CURRENT.get()) and context.attempt and not self.transactional:
             result = self.function(*args, **kwargs)
             return cast(R, await result if inspect.isawaitable(result) else result)
@@ -219,6 +274,12 @@ class _TransactionalDecorator(Protocol):
     def __call__(self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /) -> Step[P, R]: ...
     @overload
     def __call__(self, function: Callable[Concatenate[Transaction, P], R], /) -> Step[P, R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[S, Transaction, P], Awaitable[R]], /
+    ) -> Step[Concatenate[S, P], R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[S, Transaction, P], R], /) -> Step[Concatenate[S, P], R]: ...
 
 
 @overload

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import copy_context
 from datetime import UTC, datetime
-from typing import Any, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import PUBLISHED_BYTES_MAX
@@ -114,6 +114,10 @@ async def patched(name: str) -> bool:
 
 def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
     """Register a step that runs if the run fails, times out or is cancelled. The latest one runs first."""
+    if inspect.ismethod(undo) and isinstance(undo.__func__, Step):  # `classmethod` gives this from Python 3.13 on
+        undo = undo.__func__._bound(undo.__self__)
+    if isinstance(undo, Step) and undo.receiver is not None and args:
+        undo, args = undo._bound(args[0], type(args[0])), cast(Any, args[1:])
     if not isinstance(undo, Step):
         raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
     # Report wrong arguments now, rather than when the compensation is needed.

@@ -16,6 +16,7 @@ from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs.records import Run
+from kvstore.workflows import step_clients
 from kvstore.workflows.client import Ending, Workflows
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
@@ -85,6 +86,7 @@ class Worker(Resource[C]):
         if kv.read_mode != "linearizable":
             raise ValueError("a worker needs a client with linearizable reads: stale ones could miss runs")
         self._cleanup = cleanup = AsyncExitStack()
+        cleanup.enter_context(step_clients.serving(kv, self._kv))
         executor = ThreadPoolExecutor(max(THREADS_MIN, self._settings.concurrency), "kvstore-step")
         cleanup.callback(executor.shutdown, wait=False, cancel_futures=True)
         retrier = Retrier(kv, self._settings.metrics.errors.inc)
@@ -134,7 +136,9 @@ def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:
     for workflow in workflows:
         if not isinstance(workflow, Workflow):
             raise TypeError(f"{workflow!r} is not a workflow: decorate it with @workflow")
-        if catalog.setdefault(workflow.name, {}).setdefault(workflow.version, workflow) is not workflow:
+        if workflow.receiver is not None:
+            raise TypeError(f"{workflow!r} is a method: take it from an instance, not from its class")
+        if catalog.setdefault(workflow.name, {}).setdefault(workflow.version, workflow) != workflow:
             raise ValueError(f"two workflows have the name {workflow.name!r} and version {workflow.version}")
     if not catalog:
         raise ValueError("a worker needs at least one workflow")

@@ -29,10 +29,18 @@ def load_workflows(argument: str) -> list[Workflow[..., Any]]:
     origin = getattr(module, "__file__", None)
     if path and (origin is None or not path.samefile(origin)):
         raise click.UsageError(f"the module name {name!r} is already in use: rename {argument!r}")
-    workflows = [value for value in vars(module).values() if isinstance(value, Workflow)]
+    workflows = [one for value in list(vars(module).values()) for one in _workflows_of(value)]
     if not workflows:
-        raise click.UsageError(f"{origin or name} has no @workflow function")
+        raise click.UsageError(f"{origin or name} has no @workflow function, and no object with such a method")
     return workflows
+
+
+def _workflows_of(value: object) -> list[Workflow[..., Any]]:
+    """The value itself, or its bound workflow methods. Other attributes are not evaluated."""
+    if isinstance(value, Workflow):
+        return [value]
+    members = {name: one for base in reversed(type(value).__mro__) for name, one in vars(base).items()}
+    return [getattr(value, name) for name, one in members.items() if isinstance(one, Workflow) and one.receiver]
 
 
 def _locate(path: Path) -> tuple[Path, str]:

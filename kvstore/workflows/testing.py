@@ -1,0 +1,82 @@
+"""Gives a step its `current()` when it is called without a worker, as in a unit test."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import uuid
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvstore.workflows import payload
+from kvstore.workflows.context import CURRENT, RunContext
+from kvstore.workflows.step_clients import PLAIN
+
+
+@dataclass
+class StepRecord:
+    """What the steps inside a `step_context` block have reported."""
+
+    published: dict[str, Any] = field(default_factory=dict)
+
+
+@contextmanager
+def step_context(
+    *,
+    run_id: str = "test",
+    workflow: str = "test",
+    step: str = "test",
+    attempt: int = 1,
+    idempotency_key: str | None = None,
+    kv: Any = None,
+) -> Iterator[StepRecord]:
+    """Set `current()` for the steps that the block calls. The default `idempotency_key` is random."""
+    if type(attempt) is not int or attempt < 1:
+        raise ValueError(f"attempt must be an integer of at least 1, not {attempt!r:.60}")
+    record = StepRecord()
+
+    def client() -> Any:
+        if kv is None:
+            raise RuntimeError("no worker runs this step: call it inside `with step_context(kv=...)`")
+        return kv
+
+    def publish(name: str, value: bytes) -> None:
+        record.published[name] = payload.decode(value)
+
+    key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
+    token = CURRENT.set(RunContext(run_id, workflow, key, attempt, step=step, _kv=client, _publish=publish))
+    try:
+        yield record
+    finally:
+        CURRENT.reset(token)
+
+
+def with_context(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Wrap a step's function, so that a call outside any run gets a default context."""
+
+    def context() -> AbstractContextManager[object]:
+        return nullcontext() if CURRENT.get() else step_context(step=name)
+
+    async def finish(result: Awaitable[Any]) -> Any:
+        with context():
+            return await result
+
+    async def asynchronous(*args: Any, **kwargs: Any) -> Any:
+        with context():
+            return await function(*args, **kwargs)
+
+    def plain(*args: Any, **kwargs: Any) -> Any:
+        token = PLAIN.set(True)
+        try:
+            with context():
+                result = function(*args, **kwargs)
+        finally:
+            PLAIN.reset(token)
+        # A plain decorator may wrap an async function.
+        return finish(result) if inspect.iscoroutine(result) and not CURRENT.get() else result
+
+    wrapper: Any = functools.wraps(function)(asynchronous if inspect.iscoroutinefunction(function) else plain)
+    wrapper.__signature__ = inspect.signature(function, follow_wrapped=False)
+    return wrapper  # type: ignore[no-any-return]
