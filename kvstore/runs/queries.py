@@ -84,6 +84,8 @@ async def _read(
     store: Store, prefix: bytes, kind: type[R], leftover: Callable[[bytes], bool] | None
 ) -> tuple[dict[bytes, R], bool]:
     """The records by key in order of creation, and whether these are all."""
+    if leftover and leftover(prefix):
+        return {}, True
     items: list[Item] = []
     size = 0
     async for item in scan(store, prefix):

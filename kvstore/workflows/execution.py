@@ -272,7 +272,7 @@ class Execution:
         entries, timeout = self._journal.entries, self._workflow.timeout
         if timeout is None or self._replay.returned or "cancel" in entries or "timeout" in entries:
             return None
-        return after(self._run.retried_at or self._run.created_at, timeout)
+        return after(self._run.retried_at or self._run.continued_at or self._run.created_at, timeout)
 
     def _stop_due(self) -> tuple[int, str] | None:
         """The time and kind of an interruption that the code has not seen yet."""

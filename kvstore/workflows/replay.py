@@ -100,7 +100,7 @@ class Replay(Scheduler):
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
         self._calls = 0
-        self._time = run.created_at
+        self._time = self._began = run.continued_at or run.created_at
         self._timed_out = False
 
     @property
@@ -205,7 +205,7 @@ class Replay(Scheduler):
         return task
 
     def time(self) -> float:
-        return (self._time - self._run.created_at) / 1000
+        return (self._time - self._began) / 1000
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> _Timer:  # type: ignore[override]
         return self.call_later(when - self.time(), callback, *args, context=context)

@@ -1,0 +1,259 @@
+"""`continue_as_new`: what a run keeps, what it leaves behind, and faults at every write."""
+
+import asyncio
+
+import pytest
+
+from kvstore.client import Put, TooLarge
+from kvstore.runs import control, generations, queries
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, PAYLOAD_BYTES_MAX
+from kvstore.runs.records import Entry, encode
+from kvstore.workflows import (
+    Cancelled,
+    Worker,
+    compensate,
+    continuation,
+    continue_as_new,
+    current,
+    payload,
+    publish,
+    sleep,
+    step,
+    wait_signal,
+    workflow,
+)
+from tests.workflows.driver import driven
+from tests.workflows.simulated import metric, simulated, work
+
+
+@workflow
+async def gather_signals(values: list[int]) -> list[int]:
+    if (value := await wait_signal("value", type=int)) < 0:
+        return values
+    await continue_as_new([*values, value])
+
+
+@workflow
+async def idle() -> None:
+    await wait_signal("never")
+
+
+async def send(driver, run_id, signal_id, value=0):
+    return await control.signal(driver.kv, run_id, "value", payload.encode(value), signal_id=signal_id, now=0)
+
+
+async def key_names(kv, run_id):
+    prefix = RunKeys(run_id).prefix
+    return [item.key.removeprefix(prefix).decode() async for item in kv.scan(prefix=prefix, keys_only=True)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [500, 2])
+@driven
+async def test_every_fault_keeps_each_signal_and_step_once(driver, batch, monkeypatch):
+    monkeypatch.setattr(continuation, "BATCH_KEYS", batch)
+
+    @step(transactional=True)
+    async def append(txn, key, value):
+        txn.put(key, (await txn.get(key) or b"") + value.encode())
+
+    @workflow
+    async def appender(left):
+        await append(current().run_id, value := await wait_signal("value"))
+        await publish("last", value)
+        if left:
+            await continue_as_new(left - 1)
+        return value
+
+    for _ in driver.faults():
+        run_id = await driver.start(appender, 1)
+        for value in "abc":
+            await driver.signal(run_id, "value", value)
+        assert (await driver.execute(run_id, appender)).generation == 1
+        detail = await queries.describe(driver.kv, run_id)
+        assert (await driver.kv.get(run_id), detail.result, detail.published) == (b"ab", "b", {"last": "b"})
+        assert [(one.value, one.consumed) for one in detail.signals] == [("b", True), ("c", False)]
+        assert "leftovers" not in await key_names(driver.kv, run_id)
+
+
+@simulated
+async def test_signals_that_race_with_transitions_arrive_once_and_in_order(cluster, kv, runs):
+    @workflow
+    async def parent() -> list[int]:
+        return await gather_signals([])
+
+    async with Worker(kv, [parent, gather_signals]) as worker:
+        await worker.runs.start(gather_signals, [], id="eager", tags={"a": "b"}, priority=3)
+        await runs.start(parent, id="parent")
+        await cluster.until(lambda: runs.list(name="gather_signals", status="waiting", limit=2))
+        await asyncio.sleep(1)
+        child = (await runs.describe("parent")).timeline[0].child
+        results = asyncio.gather(worker.runs.result("eager"), runs.result("eager"), runs.result("parent"))
+        for value in [*range(15), -1]:
+            for run_id in ("eager", child):
+                sent = [await runs.signal(run_id, "value", value, signal_id=str(value)) for _ in range(2)]
+                assert sent == [True, False]
+        assert await results == [list(range(15))] * 3
+        assert metric(worker, "executions_total", workflow="gather_signals", outcome="continued") == 30
+    assert [(run.id, run.generation) for run in await runs.list(tags={"a": "b"})] == [("eager", 15)]
+
+
+@driven
+async def test_only_unread_signals_count_and_storage_stays_bounded(driver, monkeypatch):
+    for module in (control, generations):
+        monkeypatch.setattr(module, "SIGNALS_MAX", 3)
+    run_id, sizes = await driver.start(gather_signals, []), set()
+    for turn in range(3):
+        assert all([await send(driver, run_id, f"{turn}-{at}", value) for at, value in enumerate((1, "bad", 2))])
+        with pytest.raises(TooLarge):
+            await send(driver, run_id, "extra")
+        await driver.execute(run_id, gather_signals)
+        assert not any([await send(driver, run_id, f"{turn}-{at}") for at in range(3)])
+        sizes.add((len(await key_names(driver.kv, run_id)), len(await driver.kv.get(RunKeys(run_id).seen))))
+    assert len(sizes) == 1
+    assert await send(driver, run_id, "0-0", -1)  # the id has been forgotten
+    await driver.execute(run_id, gather_signals)
+    assert await driver.result(run_id) == [1, 2] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "size"), [(JOURNAL_ENTRIES_MAX, 1), (255, PAYLOAD_BYTES_MAX)])
+@driven
+async def test_a_journal_at_its_limits_is_hidden_and_then_deleted(driver, count, size):
+    run_id = await driver.start(gather_signals, [])
+    await driver.signal(run_id, "value", 7)
+    await driver.execute(run_id, gather_signals, once=True)
+    keys, batch = RunKeys(run_id), 500 if size == 1 else 3
+    for start in range(0, count, batch):
+        entries = (Entry(str(at), "step", "s", "completed", 1, value=bytes(size)) for at in range(start, start + batch))
+        await driver.kv.txn(then=[Put(0, keys.entry(entry.position), encode(entry)) for entry in entries])
+    detail = await queries.describe(driver.kv, run_id)
+    assert (detail.input, detail.timeline, detail.signals, detail.truncated) == ([[7]], [], [], False)
+    assert (await driver.execute(run_id, gather_signals)).status == "waiting"
+    assert list(await driver.journal(run_id)) == ["1"]
+
+
+@driven
+async def test_it_ends_the_code_like_a_return(driver):
+    calls = []
+
+    @step
+    async def note(what):
+        calls.append((what, current().idempotency_key))
+
+    async def branch(left):
+        await note("branch")
+        if left:
+            await continue_as_new(left=left - 1)
+
+    @workflow(on_error="pause")
+    async def main(left):
+        compensate(note, "undo")
+        try:
+            async with asyncio.TaskGroup() as group:
+                child = group.create_task(idle())
+                await group.create_task(branch(left))
+                child.cancel()
+        except Exception:
+            await note("except")
+        finally:
+            await note("finally")
+
+    run = await driver.execute(await driver.start(main, 1), main)
+    assert (run.status, run.generation) == ("completed", 1)
+    assert [what for what, _ in calls] == ["branch", "finally"] * 2
+    assert len({key for _, key in calls}) == 4
+    assert [child.status for child in (await queries.list_runs(driver.kv, name="idle")).runs] == ["cancelled"] * 2
+
+
+@driven
+async def test_an_old_child_cannot_answer_for_a_new_one(driver):
+    @workflow
+    async def child(value):
+        return await work(0) or value
+
+    @workflow
+    async def main(value):
+        task = asyncio.create_task(child(value))
+        if value == "old":
+            await wait_signal("go")
+            await continue_as_new("new")
+        return await task
+
+    await driver.execute(run_id := await driver.start(main, "old"), main)
+    old = (await driver.journal(run_id))["1.1"].ref
+    await driver.execute(old, idle)  # claimed, so that it reports its own cancellation
+    await driver.signal(run_id, "go")
+    await driver.execute(run_id, main)
+    assert (await driver.execute(old, child)).status in ("cancelled", "failed")
+    assert (await driver.execute(run_id, main)).status == "waiting"
+    await driver.execute((await driver.journal(run_id))["1.1"].ref, child)
+    await driver.execute(run_id, main)
+    assert await driver.result(run_id) == "new"
+
+
+@driven
+async def test_wrong_arguments_fail_the_old_generation(driver):
+    @workflow
+    async def wrong(count: int):
+        await continue_as_new("many")
+
+    run = await driver.execute(await driver.start(wrong, 1), wrong)
+    assert (run.status, run.generation, run.error.type) == ("failed", 0, "PayloadError")
+
+
+@driven
+async def test_a_cancellation_ends_a_run_that_always_continues(driver):
+    @workflow
+    async def spinning():
+        await continue_as_new()
+
+    @workflow
+    async def stubborn():
+        try:
+            await wait_signal("never")
+        except Cancelled:
+            await continue_as_new()
+
+    @workflow
+    async def stepping():
+        await work(0)
+        await continue_as_new()
+
+    for looping in (spinning, stubborn, stepping):
+        before = await driver.execute(run_id := await driver.start(looping), looping, once=True)
+        await driver.cancel(run_id)
+        run = await driver.execute(run_id, looping)
+        assert (run.status, run.generation) == ("cancelled", before.generation)
+
+
+@driven
+async def test_the_timeout_and_the_loop_clock_start_again(driver):
+    @workflow(timeout=100)
+    async def ticking(left):
+        began = asyncio.get_running_loop().time()
+        await sleep(60 if left else 50)
+        assert asyncio.get_running_loop().time() - began < 70
+        if left:
+            await continue_as_new(left - 1)
+        await sleep(60)
+
+    run = await driver.execute(await driver.start(ticking, 3), ticking)
+    assert (run.generation, run.error.type) == (3, "TimeoutError")
+
+
+@driven
+async def test_a_run_moves_to_the_highest_version_that_accepts_its_arguments(driver):
+    @workflow(name="gather_signals", version=2)
+    async def second(values: list[int], extra: str = "second"):
+        return extra
+
+    @workflow(name="gather_signals", version=3)
+    async def third(values: str):
+        return "third"
+
+    await driver.execute(run_id := await driver.start(gather_signals, []), gather_signals)
+    await driver.signal(run_id, "value", 1)
+    assert (await driver.execute(run_id, gather_signals, second, third)).version == 2
+    assert await driver.result(run_id) == "second"
