@@ -29,7 +29,7 @@ from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.operations import Put
 from kvstore.testing import LocalCluster
-from kvstore.workflows import Worker, Workflows
+from kvstore.workflows import Worker, Workflows, continue_as_new, publish, wait_signal, workflow
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
 from tests.api.sample_runs import invoice, order
 from tests.client.fake_guard import TOKEN, Guard
@@ -689,3 +689,39 @@ async def test_runs_are_filtered_paged_and_kept_during_an_outage(look: Looker) -
         await says(page, "#runs", "r05")
         await page.close()
     look.complaints = [text for text in look.complaints if "ERR_FAILED" not in text]
+
+
+@pytest.mark.slow
+async def test_tags_filter_runs_and_published_values_stay_current(look: Looker) -> None:
+    text = "<img src=x> a&b=é"
+
+    @workflow
+    async def report(done: int) -> None:
+        await publish(text, {"note": text, "done": f"{done} rows"})
+        await continue_as_new(await wait_signal("done"))
+
+    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv, Worker(kv, [report]):
+        runs = Workflows(kv)
+        await runs.start(report, 0, id="wanted", tags={"customer": text, "region": "eu"})
+        await runs.start(report, 0, id="other", tags={"customer": "c7"})
+        page = await look.open(cluster.endpoints[0])
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await page.click("nav >> text=Workflows")
+        await says(page, "#runs", text)
+        await page.fill("#runs-tag", "customer=nobody")
+        await page.press("#runs-tag", "Enter")
+        await says(page, "#runs-note", "No matching runs")
+        await page.go_back()
+        await page.click("#runs a.key >> text=wanted")
+        await says(page, "#run-published", "0 rows")
+        await runs.signal("wanted", "done", 5)
+        await says(page, "#run-published", "5 rows")
+        await says(page, "#run-input", "5")
+        assert await page.locator("main img").count() == 0
+        assert await page.evaluate(CONTRAST) == []
+        await page.click("#run-facts .tag >> nth=0")
+        await page.locator("#runs:visible a.key").wait_for()
+        assert await page.locator("#runs a.key").all_inner_texts() == ["wanted"]
+        assert await page.input_value("#runs-tag") == f"customer={text}"
+        assert await page.is_hidden("#run-publications")
+        await page.close()

@@ -17,7 +17,7 @@ from kvstore.meta.policy import Grant
 from kvstore.operations import Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, encode
-from kvstore.workflows import RunFailed, Worker, Workflows, step, wait_signal, workflow
+from kvstore.workflows import RunFailed, Worker, Workflows, publish, step, wait_signal, workflow
 from tests.service.secured import CREDENTIALS, bearer, credential, secured, token
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -178,3 +178,31 @@ async def test_damaged_bodies_raise_only_invalid(codec, kind, field):
         except Invalid:
             refused += 1
     assert 0 < refused < 3_000
+
+
+async def test_tags_and_published_values(api):
+    @workflow
+    async def tagged() -> None:
+        await publish("a/é", {"done": b"\x01"})
+
+    tags = {"who": "a=b &é", "kind": "x"}
+    for run_id, options in (
+        ("tag-1", {"tags": tags}),
+        ("tag-2", {"tags": {"kind": "x"}, "delay": 3600, "priority": 1}),
+    ):
+        assert (await call(api, "POST", "", {"name": "tagged", "id": run_id, **options}))[0] == 201
+    path = f"/tag-1/published/{quote('a/é', safe='')}"
+    assert (await call(api, "GET", path))[0] == 404
+    async with Worker(api.kv, [tagged]):
+        await Workflows(api.kv).result("tag-1", timeout=30)
+    value = {"id": "tag-1", "status": "completed", "name": "a/é", "value": {"done": "AQ=="}}
+    assert await call(api, "GET", path, who="reader") == (200, value)
+    assert (await call(api, "GET", "/tag-1"))[1]["published"] == {"a/é": value["value"]}
+    _, page = await call(api, "GET", f"?tag=kind=x&tag={quote('who=a=b &é', safe='')}")
+    assert [(run["id"], run["tags"]) for run in page["runs"]] == [("tag-1", tags)]
+    _, page = await call(api, "GET", "?tag=kind%3Dx&status=pending")
+    assert [(run["id"], round(run["due_at"] - run["created_at"])) for run in page["runs"]] == [("tag-2", 3600)]
+    for query in ("tag=kind", "tag==x", "tag=a=1&tag=a=2", "tag=a=%FF"):
+        assert (await call(api, "GET", f"?{query}"))[0] == 400
+    for bad in ({"a": 1}, {"a=b": ""}, ["a"]):
+        assert (await call(api, "POST", "", {"name": "tagged", "tags": bad}))[0] == 400

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore.client import SyncClient
-from kvstore.workflows import Worker, Workflows, step, wait_signal, workflow
+from kvstore.workflows import Worker, Workflows, publish, step, wait_signal, workflow
 from tests.cli.conftest import Kvctl
 
 CONTROLS = "\x1b[2J\x9b\u202e"
@@ -66,3 +66,21 @@ def test_exit_codes(ctl: Kvctl) -> None:
 def test_stale_clients_are_refused(ctl: Kvctl) -> None:
     with SyncClient(ctl.endpoints, read_mode="stale") as kv, pytest.raises(ValueError, match="linearizable"):
         Workflows(kv)
+
+
+def test_tags_and_published_values(ctl: Kvctl) -> None:
+    @workflow
+    async def report() -> None:
+        await publish(CONTROLS, [CONTROLS])
+
+    ctl("workflows", "start", "report", "--id", "1", "--tag", f"who={CONTROLS}", "--tag", "kind=a=b")
+    ctl("workflows", "start", "report", "--id", "2", "--tag", "kind=a=b", "--delay", "3600", "--priority", "-1")
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [report]):
+        assert Workflows(kv).published("1", CONTROLS, timeout=30) == [CONTROLS]
+    text = ctl("workflows", "show", "1").stdout
+    assert r"kind=a=b, who=\x1b[2J" in text
+    assert "PUBLISHED" in text
+    assert text.replace("\n", "").isprintable()
+    for options, found in (((), ["2", "1"]), (("--tag", f"who={CONTROLS}"), ["1"]), (("--status", "pending"), ["2"])):
+        assert [run["id"] for run in ctl.json("workflows", "list", "--tag", "kind=a=b", *options)["runs"]] == found
+    assert "NAME=VALUE" in ctl("workflows", "list", "--tag", "kind", exit_code=2).stderr
