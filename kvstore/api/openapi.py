@@ -207,6 +207,12 @@ def _workflow_parameters() -> Json:
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
         "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
         "retryForce": _query("force", {"type": "boolean"}, "Retry even if cleanup steps ran after the failure."),
+        "runTrace": {
+            "name": "traceparent",
+            "in": "header",
+            "schema": {"type": "string"},
+            "description": "With tracestate, the W3C trace that the run's spans join. A malformed value is ignored.",
+        },
         "runKey": {
             "name": "Idempotency-Key",
             "in": "header",

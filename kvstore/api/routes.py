@@ -261,7 +261,7 @@ _WORKFLOWS = (
     Route("POST /v1/workflows/{keyspace}", Need.GRANT, lambda api: api.workflows.start, "startRun",
           "Start a run, unless its id exists.",
           {**_ok("RunStarted"), "201": _ok("RunStarted", "The run is new.")["200"]}, _WRITE,
-          "keyspace runKey timeout", body=_document("StartRun")),
+          "keyspace runKey runTrace timeout", body=_document("StartRun")),
     Route("GET /v1/workflows/{keyspace}/{id}", Need.GRANT, lambda api: api.workflows.show, "showRun",
           "Read a run with its timeline. Times are Unix seconds.",
           _ok("RunDetail"), _WRITE, "keyspace runId timeout"),

@@ -9,6 +9,7 @@ import secrets
 from typing import TypeVar, cast
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from kvstore.api.http.body import BodyReader, decode_document
 from kvstore.api.http.encoding import document
@@ -32,7 +33,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, Limits
 from kvstore.meta.policy import Access
-from kvstore.runs import control, queries
+from kvstore.runs import control, queries, traces
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.tags import parse_tags
@@ -75,6 +76,8 @@ class WorkflowEndpoint:
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
         run = new_run(body.id or default_id, body.name, nonce=secrets.token_hex(8), now=self._now())
+        parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
+        run = replace(run, trace=traces.from_headers(parent, ",".join(states)))
         created = await control.start(store, body.options().apply(run), body.payload())
         return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
 
