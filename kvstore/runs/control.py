@@ -6,7 +6,7 @@ Invariant: an unknown outcome reaches the caller, who may repeat the call with t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from kvstore.base.errors import TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
@@ -21,6 +21,8 @@ from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, 
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
+
+Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
 
 
 async def start(store: Store, run: Run, arguments: bytes) -> bool:
@@ -65,7 +67,11 @@ async def signal(store: Store, run_id: str, name: str, value: bytes, *, signal_i
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
         limit = SIGNALS_MAX + stored.run.signals_read
         counted = Plan([Compare(keys.signals, "version", "<", limit)], [Put(0, keys.signals, b"")])
-        done = await store.txn(*new | deliver(stored, Message("signal", now, signal_id, name, value)) | counted, [])
+        done = await store.txn(
+            *new | deliver(stored, Message("signal", now, signal_id, name, value)) | counted, [Get(0, key)]
+        )
+        if done.failed == 0 and isinstance(old := done.results[0], Found) and (why := decode(Message, old.value).error):
+            raise RunConflict(f"run {run_id!r} rejected the signal with this id, so use another id: {why.message}")
         if done.failed == 2:
             raise TooLarge(f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals")
         if done.failed != 1:
@@ -73,11 +79,11 @@ async def signal(store: Store, run_id: str, name: str, value: bytes, *, signal_i
     return done.failed is None
 
 
-async def cancel(store: Store, run_id: str, *, now: int) -> bool:
+async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None) -> bool:
     """Request cancellation. Return False if the run has already finished."""
     for _ in _attempts(run_id):
         stored = await require(store, run_id)
-        run = stored.run
+        check(run := stored.run)
         if run.status in FINISHED:
             return False
         if run.claims:
@@ -90,10 +96,11 @@ async def cancel(store: Store, run_id: str, *, now: int) -> bool:
     return True
 
 
-async def retry(store: Store, run_id: str, *, now: int, force: bool = False) -> None:
+async def retry(store: Store, run_id: str, *, now: int, force: bool = False, check: Check = lambda _: None) -> None:
     """Continue a failed or paused run. Raises RunConflict for any other, and for one that was rolled back."""
     for _ in _attempts(run_id):
         stored = await require(store, run_id)
+        check(stored.run)
         if stored.run.status not in ("failed", "paused"):
             raise RunConflict(f"run {run_id!r} is {stored.run.status}: only a failed or paused run can be retried")
         for plan in await plan_retry(store, stored, now, force=force):

@@ -15,7 +15,8 @@ function timelineRows(run) {
     status: entry.status !== "waiting" ? entry.status : run.finished_at ? "abandoned" : isWork(entry) && entry.error ? "retrying" : "waiting",
   }));
   const signals = run.signals.map((signal) => ({
-    key: `signal ${signal.id}`, kind: "received", name: signal.name, status: signal.consumed ? "consumed" : "unread",
+    key: `signal ${signal.id}`, kind: "received", name: signal.name, status: signal.rejected ? "rejected" : signal.consumed ? "consumed" : "unread",
+    error: signal.rejected && { type: "Rejected", message: signal.rejected },
     started_at: signal.sent_at, end: signal.sent_at, result: signal.value,
   }));
   return [...signals, ...entries].sort((one, other) => one.started_at - other.started_at);

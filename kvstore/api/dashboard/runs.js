@@ -3,7 +3,7 @@
    Invariant: one request is in flight at most, and only while the view is visible. */
 const RUNS_PER_PAGE = 25, RUN_REFRESH_MS = 1_000, RUNS_REFRESH_MS = 2_000, RUNS_TIMEOUT_MS = 10_000;
 const RUN_FIELDS = ["keyspace", "status", "name", "tag", "cursor", "run"];
-const RUN_LEVELS = { running: "active", paused: "warning", retrying: "warning", completed: "good", failed: "bad" };
+const RUN_LEVELS = { running: "active", paused: "warning", retrying: "warning", rejected: "warning", completed: "good", failed: "bad" };
 /* `query` mirrors the address. `newer` maps a page's cursor to that of the page before it. */
 const runs = { query: {}, path: "", data: null, problem: null, poll: null, newer: new Map() };
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import sys
 from collections.abc import Iterator
 from datetime import datetime
@@ -31,7 +30,7 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.records import field, readable, shortened
 from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.cli.threads import confirm
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -97,7 +96,7 @@ async def rewind(
                 note(f"warning: {warning}")
             document = _preview_json(target, past, plan, dry_run=dry_run)
             if asks:
-                await _confirm(f"Write {counted(plan.writes, 'change')}?")
+                await confirm(f"Write {counted(plan.writes, 'change')}?")
             if not dry_run:
                 await _write(target, client, plan, past, document, rate_limit=keyspace.get("rate_limit", 0))
             elif target.json:
@@ -182,14 +181,6 @@ def _warnings(keyspace: dict[str, Any], past: Past, plan: Plan, clock: float) ->
         yield "the range was empty at that time, so this deletes all its keys"
     if 0 < keyspace.get("quota_bytes", 0) < keyspace.get("used_bytes", 0) + plan.growth_bytes and plan.writes:
         yield f"adding {bytes_text(max(0, plan.growth_bytes))} may exceed the keyspace's quota"
-
-
-async def _confirm(question: str) -> None:
-    """Unlike click.confirm, this keeps the client's connections served, and Ctrl-C working."""
-    click.echo(f"{question} [y/N]: ", nl=False, err=True)
-    answer = await in_daemon_thread(lambda: os.read(sys.stdin.fileno(), 1_024))
-    if answer.strip().lower() not in (b"y", b"yes"):
-        raise click.Abort
 
 
 async def _write(

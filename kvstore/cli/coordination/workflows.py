@@ -11,13 +11,14 @@ import msgspec
 
 from kvstore.base.errors import Invalid, KVError
 from kvstore.cli import failure
+from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_text import print_run, print_runs, visible
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.runs import queries, store, views
+from kvstore.runs import control, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
-from kvstore.runs.records import STATUSES
+from kvstore.runs.records import FINISHED, STATUSES
 from kvstore.runs.tags import parse_tags
 
 if TYPE_CHECKING:
@@ -37,6 +38,19 @@ def tag_option(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     return click.option(
         "--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=parse, help=f"{text} Repeatable."
     )
+
+
+def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for option in (
+        click.option("--yes", is_flag=True, help="Skip the confirmation prompt."),
+        click.option("--dry-run", is_flag=True, help="List the matching runs, and change nothing."),
+        tag_option("Instead of ID: runs with this tag."),
+        click.option("--name", metavar="NAME", help="Instead of ID: runs of this workflow."),
+        click.option("--status", metavar="STATUS", help="Instead of ID: runs with this status."),
+        click.argument("run_id", metavar="[ID]", required=False),
+    ):
+        command = option(command)
+    return command
 
 
 def parse_json(text: str) -> list[Any]:
@@ -135,7 +149,8 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 async def signal(target: Target, run_id: str, name: str, value: list[Any] | None, signal_id: str | None) -> None:
     """Send the signal NAME, which is kept until the run waits for it.
 
-    Exits with 4 if the run has finished.
+    Exits with 4 if the run has finished. If the value does not fit the type that the run waits for, the run rejects
+    the signal and keeps waiting: `show` prints the reason.
     """
     async with _connect(target) as (client, runs):
         sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id)
@@ -144,26 +159,48 @@ async def signal(target: Target, run_id: str, name: str, value: list[Any] | None
 
 
 @workflows.command()
-@id_argument
+@selection_options
 @kvctl_command
-async def cancel(target: Target, run_id: str) -> None:
-    """Ask a run to stop and to run its compensations. Succeeds even if it has already finished."""
+async def cancel(target: Target, run_id: str | None, **options: Any) -> None:
+    """Ask a run to stop and to run its compensations. Succeeds even if it has already finished.
+
+    With filters, this applies to each unfinished run that matches them all.
+    """
+    selection, statuses = Selection(**options), [one for one in STATUSES if one not in FINISHED]
+    selection.check(run_id, statuses)
     async with _connect(target) as (client, runs):
+        if run_id is None:
+
+            async def apply(one: str, check: control.Check) -> None:
+                await control.cancel(client, one, now=int(client.time() * 1000), check=check)
+
+            action = Action("Cancel {}, and run their compensations?", "requested", statuses, apply)
+            return await change_runs(target, client, selection, action)
         asked = await runs.cancel(run_id)
         _print(target, {"id": run_id, "requested": asked}, "cancellation requested" if asked else "already finished")
         await _warn_without_worker(target, client, run_id)
 
 
 @workflows.command()
-@id_argument
+@selection_options
 @click.option("--force", is_flag=True, help="Discard the results of cleanup steps, and replace rolled-back children.")
 @kvctl_command
-async def retry(target: Target, run_id: str, force: bool) -> None:
+async def retry(target: Target, run_id: str | None, force: bool, **options: Any) -> None:
     """Continue a failed or paused run, without repeating completed steps.
 
     Exits with 4 if the run has another status, or if compensations or cleanup steps ran after its failure.
+
+    With filters, this applies to each failed or paused run that matches them all, and continues past refusals.
     """
+    selection, statuses = Selection(**options), ("failed", "paused")
+    selection.check(run_id, statuses)
     async with _connect(target) as (client, runs):
+        if run_id is None:
+
+            async def apply(one: str, check: control.Check) -> None:
+                await control.retry(client, one, now=int(client.time() * 1000), force=force, check=check)
+
+            return await change_runs(target, client, selection, Action("Retry {}?", "retried", statuses, apply))
         await runs.retry(run_id, force=force)
         _print(target, {"id": run_id, "retried": True}, "retrying")
         await _warn_without_worker(target, client, run_id)

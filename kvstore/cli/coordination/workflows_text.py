@@ -64,8 +64,19 @@ def print_run(run: views.RunDetail) -> None:
         print_table(("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "DETAIL"), map(_row, run.timeline))
     if run.signals:
         click.echo()
-        rows = [(visible(one.name), _time(one.sent_at), one.consumed, _cell(_json(one.value))) for one in run.signals]
+        rows = [
+            (
+                visible(one.name),
+                _time(one.sent_at),
+                "rejected" if one.rejected else one.consumed,
+                _cell(_json(one.value)),
+            )
+            for one in run.signals
+        ]
         print_table(("SIGNAL", "SENT", "CONSUMED", "VALUE"), rows)
+        for one in run.signals:
+            if one.rejected:
+                click.echo(visible(f"rejected (sent {_time(one.sent_at)}): {one.rejected}"))
     if run.error and run.error.traceback:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
     if run.truncated:
