@@ -13,6 +13,23 @@ from kvstore.runs.records import Run
 from kvstore.workflows import logs
 
 
+class Progress:
+    """The part of a context that changes during an attempt. This base class has no worker, and stores nothing."""
+
+    def __init__(self, details: Any = None, *, cancelled: bool = False) -> None:
+        self._details = details
+        self._cancelled = cancelled
+
+    def beat(self, details: Any) -> None:
+        """Record a heartbeat."""
+
+    def earlier_details(self) -> Any:
+        return self._details
+
+    def is_cancelled(self) -> bool:
+        return self._cancelled
+
+
 @dataclass(frozen=True, slots=True)
 class RunContext:
     run_id: str
@@ -22,6 +39,27 @@ class RunContext:
     step: str = field(default="", kw_only=True)  # in a step: its name
     _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
     _publish: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
+    progress: Progress = field(default=Progress(), kw_only=True, repr=False, compare=False)
+
+    def heartbeat(self, details: Any = None) -> None:
+        """Report that the step is alive. A later attempt can read `details`; None keeps the previous ones.
+
+        It never blocks, and works on any thread. Raises PayloadError if `details` cannot be stored.
+        """
+        self.progress.beat(details)
+
+    @property
+    def heartbeat_details(self) -> Any:
+        """In a step: the last details that an earlier attempt stored, or None. A crash may lose the last second's."""
+        return self.progress.earlier_details()
+
+    @property
+    def cancelled(self) -> bool:
+        """In a step: whether it should stop. Once it has read True, its result or exception is discarded.
+
+        True after the run is cancelled, the run or the attempt times out, or the worker gives up the run.
+        """
+        return self.progress.is_cancelled()
 
     @property
     def kv(self) -> Any:

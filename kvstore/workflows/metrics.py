@@ -37,6 +37,9 @@ class WorkerMetrics:
         self.expired = counter("expired_runs", "Finished runs deleted after their retention period.")
         self.cron_runs = counter("cron_runs", "Runs started by cron schedules.")
         self.leases_lost = counter("leases_lost", "Times the worker lost its lease and abandoned its runs.")
+        self.stuck_runs = counter("stuck_runs", "Times a run's code or async step blocked the event loop.", "workflow")
+        self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")
+        self.waiting_steps = gauge("steps_waiting_for_thread", "Plain steps that wait for a thread.")
         self.errors = counter("errors", "Failures of the worker's own operations, such as claims and watches.")
 
     def record_step(self, name: str, outcome: str, seconds: float) -> None:
