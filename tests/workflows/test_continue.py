@@ -1,10 +1,13 @@
 """`continue_as_new`: what a run keeps, what it leaves behind, and faults at every write."""
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
-from kvstore.client import Put, TooLarge
+from jepsen import simulate
+from kvstore.client import Put, Timeout, TooLarge, Unavailable
 from kvstore.runs import control, generations, queries
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, PAYLOAD_BYTES_MAX
@@ -12,6 +15,7 @@ from kvstore.runs.records import Entry, encode
 from kvstore.workflows import (
     Cancelled,
     Worker,
+    Workflows,
     compensate,
     continuation,
     continue_as_new,
@@ -24,7 +28,7 @@ from kvstore.workflows import (
     workflow,
 )
 from tests.workflows.driver import driven
-from tests.workflows.simulated import metric, simulated, work
+from tests.workflows.simulated import metric, serve, simulated, work
 
 
 @workflow
@@ -257,3 +261,36 @@ async def test_a_run_moves_to_the_highest_version_that_accepts_its_arguments(dri
     await driver.signal(run_id, "value", 1)
     assert (await driver.execute(run_id, gather_signals, second, third)).version == 2
     assert await driver.result(run_id) == "second"
+
+
+@pytest.mark.slow
+def test_a_perpetual_run_survives_faults_of_nodes_and_workers():
+    @workflow
+    async def collector(values: list[int]) -> list[int]:
+        for _ in range(2):
+            values.append(await work(0.05) and await wait_signal("value"))
+            await publish("count", len(values))
+        return values if len(values) == 20 else await continue_as_new(values)
+
+    async def until_accepted(request):
+        while True:
+            with suppress(Timeout, Unavailable):
+                return await request()
+
+    async def main(cluster):
+        async with cluster.client() as kv:
+            runs, counts = Workflows(kv), []
+            await until_accepted(lambda: runs.start(collector, [], id="a"))
+            worker = cluster.spawn(serve, cluster, collector)
+            for value in range(20):
+                await until_accepted(partial(runs.signal, "a", "value", value, signal_id=str(value)))
+                await asyncio.sleep(cluster.random.uniform(0, 0.2))
+                if value % 4 == 3:
+                    await cluster.kill(worker)
+                    worker = cluster.spawn(serve, cluster, collector)
+                counts.append(await runs.published("a", "count"))
+            assert await runs.result("a") == list(range(20))
+            assert (counts, await runs.published("a", "count")) == (sorted(counts), 20)
+            await cluster.kill(worker)
+
+    simulate(main, seeds=2)
