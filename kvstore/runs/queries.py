@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
 from kvstore.operations import Item
+from kvstore.runs import envelope
 from kvstore.runs import keys as layout
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.generations import leftover_test
@@ -50,8 +51,8 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
     consumed = {entry.ref for entry in journal.values() if entry.kind == "signal"}
     return RunDetail(
         **asdict(info_of(run)),
-        input=decode(arguments.value) if arguments else None,
-        result=decode(result.value) if result and run.status == "completed" else None,
+        input=decode(envelope.from_input(arguments.value)) if arguments else None,
+        result=decode(envelope.join(result.value, run.result_notes)) if result and run.status == "completed" else None,
         published={
             name: decode(published[key].value)
             for key in sorted(published)

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar, cast, get_args
 
 import msgspec
 
+from kvstore.runs import envelope
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 
@@ -100,6 +101,7 @@ class Run(Record, frozen=True):
     priority: int = 0  # higher goes first
     timeout_from: Time | None = None  # the end of the delay, or of the wait for a limit
     ticket: Ticket | None = None  # while an unfinished run is subject to a limit
+    result_notes: bytes = b""  # see envelope.py
 
 
 class Entry(Record, frozen=True):
@@ -119,6 +121,7 @@ class Entry(Record, frozen=True):
     after: int = 0  # the order of the last outcome that the workflow had seen when it made the call
     ref: str = ""  # the id of the child run, or of the consumed signal
     rules: int = 0  # see rules.py
+    notes: bytes = b""  # of the value, but only while stored: see envelope.py
 
 
 class Message(Record, frozen=True):
@@ -130,6 +133,7 @@ class Message(Record, frozen=True):
     name: str = ""  # a signal's name, a child's final status, or the run's status when it was asked to cancel
     value: bytes | None = None  # a payload
     error: Failure | None = None  # a child's failure, or why the run rejected a signal
+    notes: bytes = b""  # as in Entry
 
 
 class Published(Record, frozen=True):
@@ -164,6 +168,9 @@ R = TypeVar("R", bound=Record)
 
 
 def encode(record: Record) -> bytes:
+    if isinstance(record, (Entry, Message)) and record.value and record.value.startswith(envelope.NOTED):
+        body, notes = envelope.split(record.value)
+        record = msgspec.structs.replace(record, value=body, notes=notes)
     second = isinstance(record, Run) and any(_needs_format_2(record))
     return (FORMAT_2 if second else FORMAT) + msgspec.msgpack.encode(record)
 
@@ -175,7 +182,10 @@ def decode(kind: type[R], data: bytes) -> R:
             f"a stored {kind.__name__} has an unknown format: it is damaged, or from a newer release"
         )
     try:
-        return cast(R, _decoder(kind).decode(data[1:]))
+        record = _decoder(kind).decode(data[1:])
+        if (kind is Entry or kind is Message) and record.notes:
+            record = msgspec.structs.replace(record, value=envelope.join(record.value or b"", record.notes), notes=b"")
+        return cast(R, record)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise UnreadableRecord(f"a stored {kind.__name__} is damaged: {error}") from None
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
 from kvstore.operations import Compare, Condition, Delete, Put, TxnOperation
+from kvstore.runs import envelope
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
 from kvstore.runs.rules import RULES
@@ -155,9 +156,11 @@ def finish(
     parent: Stored | None = None,
 ) -> Plan:
     """`parent` is the current record of `run.parent`. If condition 1 fails, read that again."""
+    body, notes = envelope.split(result or b"")
+    run = replace(run, result_notes=notes) if notes else run
     plan = Plan([owned(run)], move(run, with_status(run, status, now, error=error, expires_at=expires_at)))
     if result is not None:
-        plan.then.append(Put(0, RunKeys(run.id).result, result))
+        plan.then.append(Put(0, RunKeys(run.id).result, body))
     if parent and run.parent and parent.run.nonce == run.parent.nonce and not parent.run.deleting:
         plan |= deliver(parent, Message("child", now, run.parent.position, status, result, error))
     return plan

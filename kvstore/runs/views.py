@@ -9,10 +9,12 @@ from typing import Any
 
 import msgspec
 
+from kvstore.runs import envelope
 from kvstore.runs.records import FINISHED, Failure, Run, Status
 
 JSON_DEPTH_MAX = 100
 UNREADABLE = "<unreadable>"
+ENCODED = "<encoded>"  # by a codec
 
 
 class RunInfo(msgspec.Struct, kw_only=True):
@@ -98,8 +100,10 @@ def info_of(run: Run) -> RunInfo:
 
 
 def value_of(payload: bytes | None) -> Any:
+    if payload is not None and payload.startswith(envelope.SEALED):
+        return ENCODED
     try:
-        return None if payload is None else msgspec.msgpack.decode(payload)
+        return None if payload is None else envelope.load(payload)
     except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
         return UNREADABLE
 

@@ -9,9 +9,11 @@ Invariant: time and randomness come from the client or the loop, so that workers
 
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows.client import Workflows
+from kvstore.workflows.client_types import RunId
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
 from kvstore.workflows.errors import (
+    CodecError,
     FailRun,
     NonDeterminism,
     NotPublished,
@@ -26,6 +28,8 @@ from kvstore.workflows.errors import (
     UnreadableRecord,
     WorkflowError,
 )
+from kvstore.workflows.payload import Codec
+from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.primitives import (
     Cancelled,
     compensate,
@@ -41,6 +45,9 @@ from kvstore.workflows.worker import Worker
 
 __all__ = [
     "Cancelled",
+    "Codec",
+    "CodecError",
+    "Converter",
     "FailRun",
     "NonDeterminism",
     "NotPublished",
@@ -52,6 +59,7 @@ __all__ = [
     "RunDetail",
     "RunError",
     "RunFailed",
+    "RunId",
     "RunInfo",
     "RunNotFound",
     "RunPage",

@@ -19,7 +19,7 @@ from kvstore.runs.transitions import Plan
 from kvstore.workflows import failures, logs, step_clients, tracing
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
-from kvstore.workflows.errors import FailRun, PayloadError
+from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.replay import Call
 from kvstore.workflows.variables import within
@@ -60,6 +60,7 @@ class Attempt:
             number,
             step=call.name,
             _kv=lambda: step_clients.for_step(journal.kv),
+            _payloads=journal.payloads,
             _publish=self._publish,
         )
         self._variables = call.variables
@@ -93,7 +94,7 @@ class Attempt:
     async def _run(self, executor: Executor | None) -> Entry:
         try:
             return await self._invoke(self._step.timeout, executor)
-        except Lost:
+        except (Lost, CodecError):
             raise
         except Exception as error:
             return self._failed(error)
@@ -103,7 +104,7 @@ class Attempt:
         for _ in range(2):  # an outage may have used up most of the first try's time
             try:
                 entry = await journal.kv.transact(self._transaction, timeout=limit)
-            except (Lost, Unauthenticated):
+            except (Lost, Unauthenticated, CodecError):
                 raise
             except _CancelArrived:
                 journal.stale = True
@@ -173,7 +174,7 @@ class Attempt:
         finally:
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
-        return replace(self._entry, value=step.signature.encode_result(result))
+        return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
 
     def _timed_out(self, limit: float) -> TimeoutError:
         return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
@@ -188,7 +189,7 @@ class Attempt:
     def _after_failure(self, error: Exception) -> Entry:
         step, entry = self._step, replace(self._entry, error=Failure.of(error))
         if entry.attempts > step.retries or isinstance(error, (PayloadError, FailRun, *step.no_retry)):
-            return replace(entry, status="failed", value=failures.store(error))
+            return replace(entry, status="failed", value=self._journal.payloads.seal(failures.store(error)))
         pause = min(step.backoff * 2 ** min(entry.attempts - 1, 64), max(step.backoff, BACKOFF_SECONDS_MAX))
         pause *= self._journal.kv.random.uniform(1, 1.25)
         return replace(entry, status="waiting", due_at=after(self._journal.now(), pause))

@@ -7,13 +7,13 @@ import builtins
 import math
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, overload
+from typing import Any
 
 from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
 from kvstore.recipes.tasks import first
-from kvstore.runs import control, queries, store
+from kvstore.runs import control, envelope, queries, store
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
@@ -21,8 +21,10 @@ from kvstore.runs.records import Run, Status, decode
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows import payload, tracing
+from kvstore.workflows.client_types import typed_result, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
+from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.published import wait_published
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
@@ -35,12 +37,14 @@ _STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
 class Workflows(Recipe[C]):
     """Await the methods with a Client, and call them with a SyncClient. An unknown run id raises RunNotFound."""
 
-    def __init__(self, kv: C) -> None:
+    def __init__(self, kv: C, *, converter: Converter | None = None, codec: payload.Codec | None = None) -> None:
         super().__init__(kv)
+        self._payloads = payload.Payloads.of(converter, codec)
         if kv.read_mode != "linearizable":
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
 
+    @typed_start
     @bridged
     async def start(
         self,
@@ -71,28 +75,7 @@ class Workflows(Recipe[C]):
             raise type(error)(message, definite=False, detail=run.id) from error
         return run.id
 
-    @overload
-    def start_in(
-        self,
-        txn: Transaction,
-        workflow: Workflow[..., Any] | str,
-        *args: Any,
-        id: str | None = None,
-        priority: int = 0,
-        delay: Duration | None = None,
-        tags: Mapping[str, str] | None = None,
-    ) -> Coroutine[Any, Any, str]: ...
-    @overload
-    def start_in(
-        self,
-        txn: SyncTransaction,
-        workflow: Workflow[..., Any] | str,
-        *args: Any,
-        id: str | None = None,
-        priority: int = 0,
-        delay: Duration | None = None,
-        tags: Mapping[str, str] | None = None,
-    ) -> str: ...
+    @typed_start_in
     def start_in(
         self,
         txn: Transaction | SyncTransaction,
@@ -125,6 +108,7 @@ class Workflows(Recipe[C]):
         # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
         return write_after(txn.get(key)) if isinstance(txn, Transaction) else write(txn.get(key))
 
+    @typed_result
     @bridged
     async def result(self, kv: Client, id: str, timeout: float | None = None, *, type: Any = None) -> Any:
         """Wait for the result. Raises RunFailed, RunCancelled, RunPaused, or TimeoutError after `timeout` seconds.
@@ -134,9 +118,10 @@ class Workflows(Recipe[C]):
         run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id))
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
+        found = envelope.join(found, run.result_notes)
         if type is None and (workflow := self._started.get((run.name, run.version))):
-            return workflow.signature.decode_result(found)
-        return payload.decode(found, Any if type is None else type, f"the result of run {id!r}")
+            return workflow.signature.decode_result(found, self._payloads)
+        return self._payloads.decode(found, Any if type is None else type, f"the result of run {id!r}")
 
     @bridged
     async def published(self, kv: Client, id: str, name: str, timeout: float | None = None, *, type: Any = None) -> Any:
@@ -146,12 +131,12 @@ class Workflows(Recipe[C]):
         TimeoutError after `timeout` seconds.
         """
         data = await wait_published(kv, id, name, checked_timeout(timeout))
-        return payload.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
+        return self._payloads.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
 
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:
         """Return the run's status, input, result, timeline and signals."""
-        return await queries.describe(kv, id)
+        return await queries.describe(kv, id, decode=self._payloads.show)
 
     @bridged
     async def list(
@@ -187,7 +172,7 @@ class Workflows(Recipe[C]):
         Returns False if the run already received `signal_id`. After an unknown outcome, the error's `detail` is the
         `signal_id` with which to repeat the call.
         """
-        data = payload.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
+        data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         signal_id = self._random_id() if signal_id is None else signal_id
         try:
             return await control.signal(kv, id, name, data, signal_id=signal_id, now=self._now())
@@ -231,9 +216,10 @@ class Workflows(Recipe[C]):
         self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None, options: StartOptions
     ) -> tuple[Run, bytes]:
         if isinstance(workflow, str):
-            name, version, arguments = workflow, None, payload.encode(args, f"the input of {workflow}")
+            name, version, arguments = workflow, None, payload.encode_input(args, workflow, self._payloads)
         elif isinstance(workflow, Workflow):
-            name, version, arguments = workflow.name, workflow.version, workflow.signature.encode_arguments(args)
+            name, version = workflow.name, workflow.version
+            arguments = workflow.signature.encode_arguments(args, payloads=self._payloads)
             self._started[name, version] = workflow
         else:
             raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")

@@ -17,15 +17,16 @@ from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.journal import Journal, Lost
+from kvstore.workflows.payload import Payloads
 
 BATCH_KEYS = 500
 
 
-def next_version(versions: Mapping[int, Workflow[..., Any]], current: int, arguments: bytes) -> int:
+def next_version(versions: Mapping[int, Workflow[..., Any]], current: int, arguments: bytes, payloads: Payloads) -> int:
     """The highest version that accepts the arguments. It never decreases, whichever worker has the run."""
     for version in sorted((one for one in versions if one > current), reverse=True):
         with suppress(PayloadError):
-            versions[version].signature.decode_arguments(arguments)
+            versions[version].signature.decode_arguments(arguments, payloads)
             return version
     return current
 

@@ -82,6 +82,7 @@ class _Definition:
         escape_name(self.name, f"{kind} name")
         self._label = f"{kind} {self.name!r}"
         self.signature = Signature(MethodType(function, self) if self.receiver else function, self._label)
+        self.signature.check_definition(parameters=kind == "workflow")
 
     def __repr__(self) -> str:
         return f"<{self._label}>"
@@ -106,7 +107,7 @@ class _Definition:
 
     def _result(self, replay: Replay, entry: Entry) -> Any:
         try:
-            return self.signature.decode_result(entry.value or b"")
+            return self.signature.decode_result(entry.value or b"", replay.payloads)
         except PayloadError as error:
             replay.refuse(f"{error}. Correct the type hint, and then retry the run")
 
@@ -158,7 +159,8 @@ class Workflow(_Definition, Generic[P, R]):
             method: Any = self._bound(args[0], type(args[0]))
             return cast(R, await method(*args[1:], **kwargs))
         replay = running(self._label, ": start a run with Workflows(kv).start()")
-        entry = await replay.call("child", self.name, (self.version, self.signature.encode_arguments(args, kwargs)))
+        arguments = self.signature.encode_arguments(args, kwargs, replay.payloads)
+        entry = await replay.call("child", self.name, (self.version, arguments))
         if entry.status != "completed":
             raise replay.raised(
                 (RunFailed if entry.status == "failed" else RunCancelled)(entry.ref, entry.error), entry
@@ -167,9 +169,10 @@ class Workflow(_Definition, Generic[P, R]):
 
     async def execute(self, arguments: bytes) -> bytes:
         """Call the function with a run's stored input, and encode its result."""
-        running(self._label).signature = self.signature
-        args, kwargs = self.signature.decode_arguments(arguments)
-        return self.signature.encode_result(await self.function(*args, **kwargs))
+        replay = running(self._label)
+        replay.signature = self.signature
+        args, kwargs = self.signature.decode_arguments(arguments, replay.payloads)
+        return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
 
 
 class Step(_Definition, Generic[P, R]):
@@ -219,9 +222,13 @@ class Step(_Definition, Generic[P, R]):
 
     async def perform(self, kind: str, invocation: Invocation) -> R:
         replay = running(self._label, ": elsewhere, call its `function` attribute")
+        try:
+            self.signature.check_step(replay.payloads)
+        except PayloadError as error:
+            replay.refuse(f"{error}. Then retry the run")
         entry = await replay.call(kind, self.name, invocation)
         if entry.status == "failed" and entry.error:
-            raise replay.raised(failures.rebuild(entry.value, entry.error), entry)
+            raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error), entry)
         return cast(R, self._result(replay, entry))
 
 

@@ -6,6 +6,7 @@ from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.runs.records import Failure
 
 __all__ = [
+    "CodecError",
     "FailRun",
     "NonDeterminism",
     "NotPublished",
@@ -42,6 +43,10 @@ def is_deliberate(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_deliberate, error.exceptions))
     return isinstance(error, FailRun)
+
+
+class CodecError(WorkflowError):
+    """The codec is missing, has the wrong key, or failed. On a worker, this pauses the run."""
 
 
 class NonDeterminism(WorkflowError):

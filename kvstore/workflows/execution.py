@@ -27,7 +27,7 @@ from kvstore.workflows import continuation, logs, payload, signals, tracing
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.errors import NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
+from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
 from kvstore.workflows.journal import Journal, Lost
 from kvstore.workflows.replay import STEPS, Call, Outcome, Replay, label
 from kvstore.workflows.scheduler import CannotContinue
@@ -53,6 +53,7 @@ class Execution:
         executor: Executor | None = None,
         on_step: Callable[[str, str, float], None] | None = None,
         lost: Callable[[], bool] = lambda: False,
+        payloads: payload.Payloads = payload.PLAIN,
     ) -> None:
         self._kv = kv
         self._run = run
@@ -62,7 +63,7 @@ class Execution:
         self._executor = executor
         self._on_step = on_step
         self._loop = asyncio.get_running_loop()
-        self._journal = Journal(kv, run, lost)
+        self._journal = Journal(kv, run, lost, payloads)
         self._replay: Replay
         self._ready: dict[Call, None] = {}  # steps that can start
         self._running: dict[Call, asyncio.Task[None]] = {}
@@ -92,7 +93,7 @@ class Execution:
         try:
             try:
                 return await self._execute()
-            except (CannotContinue, NonDeterminism, UnreadableRecord) as error:
+            except (CannotContinue, CodecError, NonDeterminism, UnreadableRecord) as error:
                 return await self._pause(error)
             except TooLarge as error:  # the cluster's limits are below the library's
                 self._journal.unwritten.clear()
@@ -109,7 +110,7 @@ class Execution:
         if self._run.version not in (None, self._workflow.version):
             missing = f"version {self._run.version} of workflow {self._run.name!r}"
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
-        self._replay = Replay(self._run, self._journal.entries)  # type: ignore[abstract]  # a loop without I/O
+        self._replay = Replay(self._run, self._journal.entries, self._journal.payloads)  # type: ignore[abstract]
         try:
             advance = self._recover
             while True:
@@ -165,6 +166,8 @@ class Execution:
                 self._waiting[call] = None
             else:
                 self._deliver(entry)
+        if self._replay.problem is not None:
+            raise self._replay.problem
         while self._replay.outcome is None and (self._end_waits() or self._stop()):
             self._journal.check_size()
         if self._replay.outcome is None:
@@ -379,6 +382,9 @@ class Execution:
             entry = await Attempt(self._journal, call).run(self._executor)
         except Lost:
             return  # the next round checks the lease too
+        except CodecError as error:
+            self._replay.problem = self._replay.problem or error
+            return
         finally:
             self._changed.set()
         self._attempted.append((call, entry))
@@ -396,7 +402,7 @@ class Execution:
     async def _continue(self, arguments: bytes) -> str:
         if self._journal.cancel is not None and not self._replay.order:  # code that never waits would never see it
             return await self._finish(Outcome("cancelled"))
-        version = continuation.next_version(self._versions, self._workflow.version, arguments)
+        version = continuation.next_version(self._versions, self._workflow.version, arguments, self._journal.payloads)
         await continuation.continue_run(self._journal, arguments, version)
         return "continued"
 

@@ -36,6 +36,7 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Message, Run, encode
 from kvstore.runs.rules import RULES, rules_of
 from kvstore.runs.transitions import Plan
+from kvstore.workflows.payload import PLAIN, Payloads
 from kvstore.workflows.publications import Publications
 from kvstore.workflows.scheduler import CannotContinue
 
@@ -58,7 +59,8 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 class Journal:
-    def __init__(self, kv: Client, run: Run, lost: Callable[[], bool]) -> None:
+    def __init__(self, kv: Client, run: Run, lost: Callable[[], bool], payloads: Payloads = PLAIN) -> None:
+        self.payloads = payloads
         self._lost = lost
         self.kv = kv
         self.run = run

@@ -1,46 +1,211 @@
-"""Encodes arguments, results and signal values as MessagePack.
+"""Encodes arguments, results and signal values as MessagePack. See kvstore.runs.envelope for the stored forms.
+
+Plain values take one call of msgspec in each direction. Only the others pass through payload_writer and payload_reader.
 
 Invariant: stored bytes never select a class. Only the reader's type hints do.
+Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
 """
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import inspect
+import re
+import reprlib
 import typing
+import zlib
+from collections import abc
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 
+from kvstore.runs import envelope
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX
-from kvstore.workflows.errors import PayloadError, PayloadTooLarge
+from kvstore.runs.views import value_of
+from kvstore.workflows import payload_hints as hints
+from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
+from kvstore.workflows.payload_hints import Converter
+from kvstore.workflows.payload_reader import Noted, Reader, unwrap
+from kvstore.workflows.payload_writer import Writer
+from kvstore.workflows.scheduler import Scheduler
 
-_SUPPORTED = "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass or a msgspec.Struct"
-_CODEC_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
+_SUPPORTED = (
+    "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, a msgspec.Struct or a pydantic "
+    "model, or pass a converter"
+)
+_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
+_TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a false match only costs time
+_UNKNOWN: Any = object()  # the reader's hint, for the sender of a signal
+_NO_RESULT = (typing.NoReturn, typing.Never)
 
 
-def encode(value: object, what: str = "the value", limit: int = PAYLOAD_BYTES_MAX) -> bytes:
-    """Raises PayloadError. `what` names the value in its message."""
+class Codec(Protocol):
+    """Transforms every payload that is stored, for example to encrypt it. The methods must be quick and thread-safe."""
+
+    def encode(self, data: bytes, /) -> bytes: ...
+
+    def decode(self, data: bytes, /) -> bytes: ...
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Payloads:
+    """The way in which one worker or client turns values into stored bytes, and back."""
+
+    converter: Converter | None = None
+    codec: Codec | None = None
+    rules: bool = True  # False in a run that behaves as it did in 0.3.0
+
+    @classmethod
+    def of(cls, converter: Converter | None, codec: Codec | None) -> Payloads:
+        for name, given, kind in (("converter", converter, Converter), ("codec", codec, Codec)):
+            methods = [method for method in vars(kind) if not method.startswith("_")]
+            complete = all(callable(getattr(given, method, None)) for method in methods)
+            if given is not None and not complete:
+                raise TypeError(f"the {name} must be an object with the methods {', '.join(methods)}")
+        return cls(converter, codec)
+
+    def under(self, rules: int) -> Payloads:
+        return self if rules else dataclasses.replace(self, rules=False)
+
+    def encode(self, value: object, what: str = "the value", limit: int = PAYLOAD_BYTES_MAX) -> bytes:
+        """For a reader whose hint is unknown. Raises PayloadError, whose message calls the value `what`."""
+        return self.seal(self.write(value, what, limit, _UNKNOWN))
+
+    def decode(self, data: bytes, hint: Any = Any, what: str = "the value") -> Any:
+        """Without a hint, classes with fields become dicts, and tuples and sets become lists. Raises PayloadError."""
+        return self.read(self.open(data), hint, what)
+
+    def show(self, data: bytes | None) -> Any:
+        """For a view, which must not fail because of one payload."""
+        if data is not None and data.startswith(envelope.SEALED):
+            with suppress(CodecError):
+                data = envelope.from_input(self.open(data))
+        return value_of(data)
+
+    def seal(self, data: bytes) -> bytes:
+        """The checksum exposes a wrong key, even if the codec cannot."""
+        if self.codec is None:
+            return data
+        try:
+            return envelope.SEALED + self.codec.encode(data + zlib.crc32(data).to_bytes(4))
+        except Exception as error:
+            _codec_failed(f"the codec cannot encode a payload: {error!r}")
+
+    def open(self, data: bytes) -> bytes:
+        if not data.startswith(envelope.SEALED):
+            return data
+        if self.codec is None:
+            _codec_failed("a payload was stored with a codec: pass the same one as `codec`")
+        try:
+            opened = bytes(self.codec.decode(data[len(envelope.SEALED) :]))
+        except Exception as error:
+            _codec_failed(f"the codec cannot decode a payload: {error!r}. Check that it has the key")
+        if opened[-4:] != zlib.crc32(opened[:-4]).to_bytes(4):
+            _codec_failed("the codec decodes a payload to other bytes than were stored. Check that it has the key")
+        return opened[:-4]
+
+    def write(self, value: object, what: str, limit: int, hint: Any) -> bytes:
+        """As `encode`, without the codec."""
+        try:
+            data = self._write(value, hint)
+        except Exception as error:  # from the converter, too
+            advice = "a call is missing `await`" if "coroutine" in str(error) else _SUPPORTED
+            raise PayloadError(f"{what} cannot be stored: {error}; {advice}") from None
+        if len(data) > limit and (size := len(envelope.split(data)[0])) > limit:
+            raise PayloadTooLarge(
+                f"{what} has {size} bytes; at most {limit} are allowed. Store the data under a key, and pass the key"
+            )
+        return data
+
+    def _write(self, value: object, hint: Any) -> bytes:
+        try:
+            data = msgspec.msgpack.encode(value)
+        except TypeError:
+            return Writer(self.converter, zones=self.rules, classes=True).write(value)
+        classes = _needs_classes(value, data, hint)
+        if classes or (self.rules and _TIMESTAMP.search(data)):
+            with suppress(TypeError, RecursionError):  # only msgspec can store a dataclass as the key of a dict
+                return Writer(self.converter, zones=self.rules, classes=classes).write(value)
+        return data
+
+    def read(self, data: bytes | Node, hint: Any, what: str) -> Any:
+        """As `decode`, without the codec."""
+        try:
+            if not isinstance(data, Node):
+                if not self.rules:
+                    with suppress(*_ERRORS):  # whatever 0.3.0 could read stays the same
+                        return msgspec.msgpack.decode(envelope.split(data)[0], type=hint)
+                if not data.startswith(envelope.NOTED) and hints.shape(hint).native:
+                    return msgspec.msgpack.decode(data, type=hint)
+                data = self.load(data)
+            return Reader(self.converter).read(data.value, hint)
+        except Exception as error:  # from validators and the converter, too
+            raise PayloadError(f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}") from None
+
+    def load(self, data: bytes) -> Node:
+        if self.rules and envelope.has_zones(data) and (run := _calling_run()) is not None:
+            run.require_rules("a datetime has kept its offset")
+        return Node(envelope.load(data, Noted, offsets=self.rules, zones=True))
+
+    def check(self, hint: Any, what: str) -> None:
+        """Raises PayloadError if values of this type cannot arrive. Runs of 0.3.0 only find out if they have to."""
+        if not self.rules:
+            return
+        try:
+            shape = hints.shape(hint)
+        except _ERRORS as error:
+            raise PayloadError(f"the type hint of {what} cannot be resolved: {error}") from None
+        _refuse_problem(shape, what)
+        for kind in shape.foreign:
+            if self.converter is None or not self.converter.handles(kind):
+                raise PayloadError(
+                    f"the type hint of {what} is not supported, because of {kind.__name__}: {_SUPPORTED}"
+                )
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Node:
+    """A payload, or a part of one, that is decoded but not yet converted to its hint."""
+
+    value: Any
+
+
+PLAIN = Payloads()
+encode, decode = PLAIN.encode, PLAIN.decode
+
+
+def _calling_run() -> Any:
+    loop = asyncio._get_running_loop()
+    return loop if isinstance(loop, Scheduler) else None
+
+
+def _codec_failed(problem: str) -> NoReturn:
+    if (run := _calling_run()) is not None:
+        run.refuse(f"{problem}, and then retry the run", CodecError)
+    raise CodecError(problem)
+
+
+def _needs_classes(value: object, data: bytes, hint: Any) -> bool:
+    """Whether the reader may have to choose a member of a union, or to notice an instance of a subclass."""
+    if hint is Any or value is None or type(value) in (str, int, bool, float):
+        return False
     try:
-        data = msgspec.msgpack.encode(value)
-    except _CODEC_ERRORS as error:
-        advice = "a call is missing `await`" if "coroutine" in str(error) else _SUPPORTED
-        raise PayloadError(f"{what} cannot be stored: {error}; {advice}") from None
-    if len(data) > limit:
-        raise PayloadTooLarge(
-            f"{what} has {len(data)} bytes; at most {limit} are allowed. Store the data under a key, and pass the key"
-        )
-    return data
+        if hint is _UNKNOWN:
+            return bool(msgspec.msgpack.decode(data) != value)
+        shape = hints.shape(hint)
+    except _ERRORS:
+        return False
+    return not shape.native or any(type.__subclasses__(kind) for kind in shape.records)
 
 
-def decode(data: bytes | msgspec.Raw, hint: Any = Any, what: str = "the value") -> Any:
-    """Without a hint, dataclasses and structs become dicts, and tuples and sets become lists. Raises PayloadError."""
-    try:
-        return msgspec.msgpack.decode(data, type=hint)
-    except _CODEC_ERRORS as error:
-        raise PayloadError(f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}") from None
+def _refuse_problem(shape: hints.Shape, what: str) -> None:
+    if shape.problem:
+        raise PayloadError(f"the type hint of {what} is not supported: {shape.problem}")
 
 
 class Signature:
@@ -50,48 +215,111 @@ class Signature:
         self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
         self._name = name
+        self._input = f"the input of {name}"
+        self._output = f"the result of {name}"
 
-    def encode_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any] | None = None) -> bytes:
+    def check_definition(self, *, parameters: bool) -> None:
+        """Refuse the hints that neither a converter nor a later definition can make usable."""
+        annotations = {self._output: self._signature.return_annotation}
+        for name in self._required() if parameters else ():
+            annotations[self._argument(name)] = self._signature.parameters[name].annotation
+        for what, annotation in annotations.items():
+            try:
+                hint = self._resolve(annotation)
+                shape = hints.shape(_awaited(hint) if what == self._output else hint)
+            except _ERRORS:
+                continue
+            _refuse_problem(shape, what)
+
+    def check_step(self, payloads: Payloads) -> None:
+        if payloads.rules:
+            payloads.check(self._result, self._output)
+
+    def check_workflow(self, payloads: Payloads) -> None:
+        for name in self._required():
+            payloads.check(self._parameters[name], self._argument(name))
+        # A result is stored without its hint, which may therefore be unresolvable, or describe storable classes.
+        try:
+            foreign = hints.shape(self._result).foreign
+        except _ERRORS:
+            return
+        if not any(map(hints.is_abstract, foreign)):
+            payloads.check(self._result, self._output)
+
+    def encode_arguments(
+        self, arguments: Sequence[Any], keywords: Mapping[str, Any] | None = None, payloads: Payloads = PLAIN
+    ) -> bytes:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
         bound = self._bind(arguments, keywords or {})
-        data = encode({"args": bound.args, "kwargs": bound.kwargs} if bound.kwargs else bound.args, self._input)
-        self.decode_arguments(data)
-        return data
+        call = {"args": bound.args, "kwargs": bound.kwargs} if bound.kwargs else bound.args
+        data = payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
+        self._read_arguments(data, payloads)
+        return _stored_input(data, payloads)
 
-    def decode_arguments(self, data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        stored = decode(data, list[msgspec.Raw] | _Call, self._input)
-        bound = self._bind(stored, {}) if isinstance(stored, list) else self._bind(stored.args, stored.kwargs)
+    def decode_arguments(self, data: bytes, payloads: Payloads = PLAIN) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return self._read_arguments(envelope.from_input(payloads.open(data)), payloads)
+
+    def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        bound = self._bind(*self._split(data, payloads))
         for name, raw in bound.arguments.items():
-            hint, what = self._parameters[name], f"argument {name!r} of {self._name}"
+            hint, what = self._parameters[name], self._argument(name)
             if isinstance(raw, tuple):
-                bound.arguments[name] = tuple(decode(one, hint, what) for one in raw)
+                bound.arguments[name] = tuple(payloads.read(one, hint, what) for one in raw)
             elif isinstance(raw, dict):
-                bound.arguments[name] = {key: decode(one, hint, what) for key, one in raw.items()}
+                bound.arguments[name] = {key: payloads.read(one, hint, what) for key, one in raw.items()}
             else:
-                bound.arguments[name] = decode(raw, hint, what)
+                bound.arguments[name] = payloads.read(raw, hint, what)
         return bound.args, bound.kwargs
 
-    def encode_result(self, value: object) -> bytes:
-        return encode(value, f"the result of {self._name}")
+    def _split(self, data: bytes, payloads: Payloads) -> tuple[list[Any], dict[str, Any]]:
+        try:
+            if data.startswith(envelope.NOTED):
+                call = unwrap(payloads.load(data).value)
+                args, kwargs = (call, {}) if isinstance(call, list) else (unwrap(call["args"]), call["kwargs"])
+                return list(map(Node, args)), {key: Node(one) for key, one in kwargs.items()}
+            call = _CALL.decode(data)
+        except _ERRORS as error:
+            raise PayloadError(f"{self._input} cannot be read: {error}") from None
+        args, kwargs = (call, {}) if isinstance(call, list) else (call.args, call.kwargs)
+        return list(map(bytes, args)), {key: bytes(one) for key, one in kwargs.items()}
 
-    def decode_result(self, data: bytes) -> Any:
-        return decode(data, self._result, f"the result of {self._name}")
+    def encode_result(self, value: object, payloads: Payloads = PLAIN) -> bytes:
+        try:
+            hint = self._result
+        except PayloadError:
+            hint = Any
+        try:
+            return payloads.seal(payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint))
+        except PayloadError as error:
+            if payloads.codec is None and payloads.rules:  # the message is all that remains of the value
+                error.args = (f"{error}. It returned {_BRIEFLY.repr(value)}",)
+            raise
 
-    @property
-    def _input(self) -> str:
-        return f"the input of {self._name}"
+    def decode_result(self, data: bytes, payloads: Payloads = PLAIN) -> Any:
+        return payloads.decode(data, self._result, self._output)
+
+    def _argument(self, name: str) -> str:
+        return f"argument {name!r} of {self._name}"
+
+    def _required(self) -> list[str]:
+        named = (one for one in self._signature.parameters.values() if one.kind not in _VARIADIC)
+        return [one.name for one in named if one.default is one.empty]
 
     @cached_property
     def _parameters(self) -> dict[str, Any]:
-        hints = {}
+        found = {}
         for name, parameter in self._signature.parameters.items():
             hint = self._resolve(parameter.annotation)
-            hints[name] = typing.Optional[hint] if parameter.default is None else hint  # noqa: UP045
-        return hints
+            found[name] = typing.Optional[hint] if parameter.default is None else hint  # noqa: UP045
+        return found
+
+    @cached_property
+    def _all_parameters(self) -> Any:
+        return tuple.__class_getitem__(tuple(self._parameters.values())) if self._parameters else Any
 
     @cached_property
     def _result(self) -> Any:
-        return self._resolve(self._signature.return_annotation)
+        return _awaited(self._resolve(self._signature.return_annotation))
 
     def _bind(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> inspect.BoundArguments:
         try:
@@ -103,11 +331,14 @@ class Signature:
         if annotation is inspect.Signature.empty:
             return Any
         holder = SimpleNamespace(__annotations__={"hint": annotation})
-        scope = {one.__name__: one for one in getattr(self._function, "__type_params__", ())}
+        function = getattr(self._function, "__func__", self._function)
+        scope = {one.__name__: one for one in getattr(function, "__type_params__", ())}
         try:
-            if inspect.isfunction(self._function):
-                scope |= inspect.getclosurevars(self._function).nonlocals
-            module = getattr(self._function, "__globals__", {})
+            if inspect.isfunction(function):
+                for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+                    with suppress(ValueError):  # not assigned yet
+                        scope[name] = cell.cell_contents
+            module = getattr(function, "__globals__", {})
             return typing.get_type_hints(holder, module, scope, include_extras=True)["hint"]
         except (NameError, AttributeError, SyntaxError, TypeError, ValueError) as error:
             raise PayloadError(
@@ -116,8 +347,30 @@ class Signature:
             ) from None
 
 
+def encode_input(arguments: Sequence[Any], name: str, payloads: Payloads) -> bytes:
+    """For a workflow that is known only by name."""
+    return _stored_input(payloads.write(list(arguments), f"the input of {name}", PAYLOAD_BYTES_MAX, _UNKNOWN), payloads)
+
+
+def _stored_input(data: bytes, payloads: Payloads) -> bytes:
+    return payloads.seal(envelope.as_input(data))
+
+
+def _awaited(hint: Any) -> Any:
+    """The hint of the value that is stored. A plain step may return an awaitable."""
+    if hints.class_of(hint) in (abc.Awaitable, abc.Coroutine, asyncio.Future, asyncio.Task):
+        return (Any, *typing.get_args(hint))[-1]
+    return Any if hint in _NO_RESULT else hint
+
+
 class _Call(msgspec.Struct):
     """The input of a call with arguments that cannot be passed by position. Any other input is a list."""
 
     args: list[msgspec.Raw]
     kwargs: dict[str, msgspec.Raw]
+
+
+_CALL = msgspec.msgpack.Decoder(list[msgspec.Raw] | _Call)
+_VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_BRIEFLY = reprlib.Repr()
+_BRIEFLY.maxstring = _BRIEFLY.maxother = 200

@@ -33,7 +33,7 @@ async def sleep(duration: Duration) -> None:
 @overload
 async def wait_signal(name: str, timeout: Duration | None = None, *, type: type[T]) -> T: ...
 @overload
-async def wait_signal(name: str, timeout: Duration | None = None) -> Any: ...
+async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = ...) -> Any: ...
 async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
     """Consume the oldest signal of this name, and return its value. Raises TimeoutError.
 
@@ -43,8 +43,13 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
     replay = running("wait_signal()")
     limit = None if timeout is None else max(seconds(timeout, "timeout"), 0)
 
+    try:
+        replay.payloads.check(type, f"signal {name!r}")
+    except PayloadError as error:
+        replay.refuse(f"{error}. Then retry the run")
+
     def read(value: bytes) -> Any:
-        return payload.decode(value, type, f"signal {name!r}")
+        return replay.payloads.decode(value, type, f"signal {name!r}")
 
     entry = await replay.call("signal", name, limit, read if replay.rules else None)
     if entry.error is not None:
@@ -67,7 +72,7 @@ async def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     replay = running("continue_as_new()")
     if replay.interrupted:
         raise Cancelled
-    raise ContinueAsNew(replay.signature.encode_arguments(args, kwargs))
+    raise ContinueAsNew(replay.signature.encode_arguments(args, kwargs, replay.payloads))
 
 
 def publish(name: str, value: Any) -> Awaitable[None]:
@@ -76,8 +81,11 @@ def publish(name: str, value: Any) -> Awaitable[None]:
     The call does not wait for the store, and a value that is replaced quickly may never be written.
     """
     escape_name(name, "published value's name")
-    data = payload.encode(value, f"the published value {name!r}", PUBLISHED_BYTES_MAX)
-    if (context := CURRENT.get()) is None or not context.attempt:
+    context = CURRENT.get()
+    data = (context._payloads if context else payload.PLAIN).encode(
+        value, f"the published value {name!r}", PUBLISHED_BYTES_MAX
+    )
+    if context is None or not context.attempt:
         running("publish()", ", or from a step").publish(name, data)
     elif context._publish is not None:
         context._publish(name, data)

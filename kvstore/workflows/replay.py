@@ -75,7 +75,7 @@ class Replay(Scheduler):
     pauses_on_error = False
     signature: payload.Signature  # of the workflow
 
-    def __init__(self, run: Run, entries: dict[str, Entry]) -> None:
+    def __init__(self, run: Run, entries: dict[str, Entry], payloads: payload.Payloads = payload.PLAIN) -> None:
         super().__init__()
         self.pending: dict[str, Call] = {}
         self.issued: deque[Call] = deque()  # the execution consumes this queue and the next two
@@ -92,6 +92,7 @@ class Replay(Scheduler):
         self.error: BaseException | None = None  # behind the outcome, for the log
         self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
         self.rules = rules_of(run, entries)
+        self.payloads = payloads.under(self.rules)
         self.required = ""  # why older workers must not continue the run
         self._run = run
         self._entries = entries
@@ -239,7 +240,7 @@ class Replay(Scheduler):
 
     async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
         detach_decimal()
-        CURRENT.set(RunContext(self._run.id, self._run.name))
+        CURRENT.set(RunContext(self._run.id, self._run.name, _payloads=self.payloads))
         try:
             outcome = Outcome("completed", await self._hold_errors(body))
         except (Unloaded, GeneratorExit, KeyboardInterrupt):

@@ -21,6 +21,8 @@ from kvstore.workflows.client import Ending, Workflows
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.payload import Codec, Payloads
+from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.worker_membership import Membership, Settings
 from kvstore.workflows.worker_runner import Catalog
 from kvstore.workflows.worker_tasks import Retrier, log
@@ -48,6 +50,8 @@ class Worker(Resource[C]):
         concurrency: int = CONCURRENCY,
         lease_ttl: float = LEASE_SECONDS,
         shutdown_timeout: float = SHUTDOWN_SECONDS,
+        converter: Converter | None = None,
+        codec: Codec | None = None,
     ) -> None:
         super().__init__(kv)
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
@@ -57,9 +61,13 @@ class Worker(Resource[C]):
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
         catalog, metrics = _catalog(workflows), WorkerMetrics()
+        payloads = Payloads.of(converter, codec)
+        for versions in catalog.values():
+            for workflow in versions.values():
+                workflow.signature.check_workflow(payloads)
         newest = (versions[max(versions)] for versions in catalog.values())
         crons = [Cron(workflow, metrics.cron_runs.inc) for workflow in newest if workflow.cron is not None]
-        self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics)
+        self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics, payloads=payloads)
         self._shutdown_timeout = shutdown_timeout
         self._membership: Membership | None = None
         self._cleanup: AsyncExitStack | None = None
@@ -78,7 +86,7 @@ class Worker(Resource[C]):
     @cached_property
     def runs(self) -> Workflows[C]:
         """A `Workflows` whose `start` executes the run in this worker, if it serves the workflow and has room."""
-        return EagerWorkflows(self._kv, lambda: self._membership)
+        return EagerWorkflows(self._kv, self._settings.payloads, lambda: self._membership)
 
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:
@@ -151,8 +159,8 @@ class EagerWorkflows(Workflows[C]):
     This saves the claim, and the reads and the watch of `result`. What the worker cannot do takes the ordinary path.
     """
 
-    def __init__(self, kv: C, membership: Callable[[], Membership | None]) -> None:
-        super().__init__(kv)
+    def __init__(self, kv: C, payloads: Payloads, membership: Callable[[], Membership | None]) -> None:
+        super().__init__(kv, converter=payloads.converter, codec=payloads.codec)
         self._membership = membership
 
     async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:

@@ -25,6 +25,7 @@ from kvstore.workflows.cron import Cron
 from kvstore.workflows.dispatch import Dispatcher, takeover_delay
 from kvstore.workflows.dispatch_head import Due, Head
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.payload import PLAIN, Payloads
 from kvstore.workflows.worker_recovery import delete_orphan
 from kvstore.workflows.worker_runner import Catalog, Runner
 from kvstore.workflows.worker_tasks import Retrier, now_ms
@@ -40,6 +41,7 @@ class Settings:
     concurrency: int
     lease_ttl: float
     metrics: WorkerMetrics
+    payloads: Payloads = PLAIN
 
 
 class Membership:
@@ -51,7 +53,9 @@ class Membership:
         self._retrier = retrier
         self._started_at = now_ms(kv)
         self._lease = kv.lease(settings.lease_ttl)
-        self._runner = Runner(kv, self.id, self._lease, settings.catalog, executor, retrier, settings.metrics)
+        self._runner = Runner(
+            kv, self.id, self._lease, settings.catalog, executor, retrier, settings.metrics, settings.payloads
+        )
         self._runs = Dispatcher(kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency)
         deletions = max(DELETIONS_MIN, settings.concurrency // 2)
         self._expiries = Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions)

@@ -26,6 +26,7 @@ from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.payload import PLAIN, Payloads
 from kvstore.workflows.worker_recovery import Recovery, delete_orphan
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
 
@@ -44,7 +45,9 @@ class Runner:
         executor: Executor,
         retrier: Retrier,
         metrics: WorkerMetrics,
+        payloads: Payloads = PLAIN,
     ) -> None:
+        self._payloads = payloads
         self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
         self._kv = kv
         self._worker = worker
@@ -166,6 +169,7 @@ class Runner:
                 items,
                 executor=self._executor,
                 on_step=metrics.record_step,
+                payloads=self._payloads,
                 lost=lambda: self._lease.lost,
             )
             if claim.notified:

@@ -1,0 +1,117 @@
+"""The stored forms of a payload.
+
+A payload's body is MessagePack. Notes add what that format drops: the zones of datetimes, and the names of classes.
+A sealed payload is the output of the user's codec. Both forms begin with a byte that MessagePack never uses.
+
+Invariant: notes are stored beside the body (see `records` and `as_input`), so that 0.3.0 reads the body as it did.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec import msgpack
+
+SEALED = b"\xc1s"
+NOTED = b"\xc1n"
+_NOTED_INPUT = b"\x83\xa6$notes"  # a map of three entries, and its first key
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    classes: tuple[str, ...] = ()  # the names of the value's class and of its bases
+    unset: tuple[str, ...] = ()  # fields of a pydantic model
+    offset: float | None = None  # of a datetime, in seconds
+    zone: str = ""
+
+
+class _Notes(msgspec.Struct, array_like=True):
+    distinct: list[Note]
+    gaps: list[int]  # between the noted values, counting every value and map key in the order of the body
+    indexes: list[int]  # into `distinct`
+
+
+class _Input(msgspec.Struct, rename={"notes": "$notes"}):
+    notes: bytes
+    args: msgspec.Raw
+    kwargs: dict[str, msgspec.Raw]
+
+
+def pack(notes: dict[int, Note]) -> bytes:
+    places, distinct = sorted(notes), dict[Note, int]()
+    indexes = [distinct.setdefault(notes[place], len(distinct)) for place in places]
+    return msgpack.encode(_Notes(list(distinct), [b - a for a, b in itertools.pairwise([0, *places])], indexes))
+
+
+def join(body: bytes, notes: bytes) -> bytes:
+    return NOTED + len(notes).to_bytes(4) + notes + body if notes else body
+
+
+def split(payload: bytes) -> tuple[bytes, bytes]:
+    """The body and the notes."""
+    if not payload.startswith(NOTED):
+        return payload, b""
+    end = 6 + int.from_bytes(payload[2:6])
+    return payload[end:], payload[6:end]
+
+
+def as_input(payload: bytes) -> bytes:
+    """An input is a list, or a map of `args` and `kwargs`. Its notes go in a third entry, which 0.3.0 ignores."""
+    body, notes = split(payload)
+    if not notes:
+        return body
+    call = msgpack.decode(body, type=list[msgspec.Raw] | dict[str, msgspec.Raw])
+    return msgpack.encode({"$notes": notes} | (call if isinstance(call, dict) else {"args": call, "kwargs": {}}))
+
+
+def from_input(stored: bytes) -> bytes:
+    if stored.startswith(_NOTED_INPUT):
+        with suppress(msgspec.DecodeError):
+            call = msgpack.decode(stored, type=_Input)
+            body = msgpack.encode({"args": call.args, "kwargs": call.kwargs} if call.kwargs else call.args)
+            return join(body, call.notes)
+    return stored
+
+
+def has_zones(payload: bytes) -> bool:
+    notes = split(payload)[1]
+    return bool(notes) and any(note.offset is not None for note in msgpack.decode(notes, type=_Notes).distinct)
+
+
+def load(
+    payload: bytes, wrap: Callable[[Any, Note], Any] | None = None, *, offsets: bool = True, zones: bool = False
+) -> Any:
+    """Decode without a hint. `wrap` replaces each value whose class was noted. `zones` may read the zone database."""
+    body, packed = split(payload)
+    if not packed:
+        return msgpack.decode(body)
+    stored, places = msgpack.decode(packed, type=_Notes), itertools.count()
+    distinct = dict(enumerate(stored.distinct))
+    notes = dict(zip(itertools.accumulate(stored.gaps), map(distinct.get, stored.indexes), strict=True))
+
+    def visit(value: Any) -> Any:
+        note = notes.get(next(places))
+        if isinstance(value, dict):
+            value = {visit(key): visit(one) for key, one in value.items()}
+        elif isinstance(value, list | tuple):
+            value = type(value)(map(visit, value))
+        elif note and offsets and note.offset is not None and isinstance(value, datetime):
+            value = _in_zone(value, timedelta(seconds=note.offset), note.zone if zones else "")
+        return wrap(value, note) if wrap and note and note.classes else value
+
+    return visit(msgpack.decode(body))
+
+
+def _in_zone(instant: datetime, offset: timedelta, zone: str) -> datetime:
+    """Invariant: the time and offset are those that were sent, even if this machine has other rules for the zone."""
+    local = instant.astimezone(timezone(offset))
+    with suppress(KeyError, ValueError, OSError):
+        for fold in (0, 1) if zone else ():
+            if (zoned := local.replace(tzinfo=ZoneInfo(zone), fold=fold)).utcoffset() == offset:
+                return zoned
+    return local

@@ -1,0 +1,188 @@
+"""What a type hint asks of a payload, and whether it can be met. Never imports pydantic."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import sys
+import types
+import typing
+from abc import ABCMeta
+from collections import abc
+from typing import Annotated, Any, NamedTuple, Protocol, TypeVar, Union, get_args, get_origin
+
+import msgspec
+
+_NEVER_STORED = (abc.Callable, abc.Iterator, abc.Generator, abc.AsyncIterator, abc.AsyncGenerator, type)
+_DECODED = (type(None), bool, int, float, str, bytes, list, dict)
+
+
+class Converter(Protocol):
+    """Stores instances of classes that have no built-in support, wherever they occur in a value."""
+
+    def handles(self, kind: type, /) -> bool:
+        """Whether this converter stores instances of `kind`."""
+
+    def encode(self, value: Any, /) -> Any:
+        """Return a supported value, such as a string or a dict."""
+
+    def decode(self, kind: Any, stored: Any, /) -> Any:
+        """Return an instance of `kind`, the hinted class, from what `encode` returned."""
+
+
+class Shape(NamedTuple):
+    native: bool  # msgspec decodes it alone
+    records: tuple[type, ...]  # the classes with fields that it mentions
+    foreign: tuple[type, ...]  # those that need a converter
+    problem: str  # why no converter can help
+
+
+def is_model(kind: Any) -> bool:
+    """A pydantic model or pydantic dataclass."""
+    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__") and "pydantic" in sys.modules
+
+
+def is_record(kind: Any) -> bool:
+    return isinstance(kind, type) and (
+        dataclasses.is_dataclass(kind)
+        or hasattr(kind, "__attrs_attrs__")
+        or issubclass(kind, msgspec.Struct)
+        or is_model(kind)
+    )
+
+
+def is_abstract(kind: type) -> bool:
+    """Whether a value with this hint may well belong to another class, which can be stored."""
+    derived = type.__subclasses__(kind)
+    return isinstance(kind, ABCMeta) or any(is_record(one) or is_abstract(one) for one in derived)
+
+
+def has_fields(kind: Any) -> bool:
+    named_tuple = isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+    return is_record(kind) or named_tuple or (isinstance(kind, type) and hasattr(kind, "__required_keys__"))
+
+
+def is_union(hint: Any) -> bool:
+    return get_origin(hint) in (Union, types.UnionType)
+
+
+def bare(hint: Any) -> Any:
+    """Without Annotated, NewType, aliases and the like."""
+    while True:
+        if get_origin(hint) in (Annotated, typing.Final, typing.Required, typing.NotRequired):
+            hint = get_args(hint)[0]
+        elif isinstance(hint, typing.NewType):
+            hint = hint.__supertype__
+        elif isinstance(hint, TypeVar):
+            hint = hint.__bound__ or Any
+        elif type(hint).__name__ == "TypeAliasType":
+            hint = hint.__value__
+        elif type(alias := get_origin(hint)).__name__ == "TypeAliasType":
+            hint = _substitute(alias.__value__, dict(zip(alias.__type_params__, get_args(hint), strict=False)))
+        else:
+            return hint
+
+
+def class_of(hint: Any) -> Any:
+    hint = bare(hint)
+    return get_origin(hint) or hint
+
+
+@functools.lru_cache(1024)
+def field_names(kind: Any) -> tuple[str, ...]:
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    if is_model(kind):
+        return tuple(kind.model_fields)
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in kind.__attrs_attrs__)
+    return tuple(getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", None) or kind.__annotations__)
+
+
+def stored_names(kind: Any) -> dict[str, str]:
+    """The key of each field in a stored map."""
+    names = field_names(kind)
+    return dict(zip(names, getattr(kind, "__struct_encode_fields__", names), strict=True))
+
+
+@functools.lru_cache(1024)
+def fields(hint: Any) -> dict[str, Any]:
+    """The hints of a class's fields."""
+    kind = class_of(hint)
+    if is_model(kind):
+        declared = kind.__pydantic_fields__ if dataclasses.is_dataclass(kind) else kind.model_fields
+        hints = {name: field.annotation for name, field in declared.items()}
+    else:
+        hints = typing.get_type_hints(kind, include_extras=True)
+    given = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
+    return {name: _substitute(hints.get(name, Any), given) for name in field_names(kind)}
+
+
+def _substitute(hint: Any, given: dict[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return given.get(hint, hint)
+    if given and get_origin(hint) and (open_ := getattr(hint, "__parameters__", ())):
+        return hint[tuple(given.get(one, one) for one in open_)]
+    return hint
+
+
+def shape(hint: Any) -> Shape:
+    """Raises NameError if a field's hint names a class that is not defined yet."""
+    try:
+        return _cached_shape(hint)
+    except TypeError:  # Annotated with metadata that cannot be hashed
+        return _shape(hint)
+
+
+def _shape(root: Any) -> Shape:
+    seen: list[Any] = []
+    records: list[type] = []
+    foreign: list[type] = []
+    pending, problem, native = [root], "", _accepted(root)
+    while pending:
+        if (hint := bare(pending.pop())) in seen or hint is Any or hint is Ellipsis:
+            continue
+        seen.append(hint)
+        kind = class_of(hint)
+        records += [kind] * is_record(kind)
+        if is_model(kind):  # pydantic has checked its fields
+            native = False
+        elif has_fields(kind):
+            pending += fields(hint).values()
+            native &= not (hasattr(kind, "__attrs_attrs__") and any(name[0] == "_" for name in field_names(kind)))
+        elif is_union(hint):
+            pending += get_args(hint)
+        elif kind in _NEVER_STORED or not (isinstance(kind, type) or _accepted(hint)):
+            problem = f"{inspect.formatannotation(hint)} cannot be stored"
+        elif not _is_custom(kind):
+            pending += get_args(hint) if isinstance(kind, type) else ()
+        elif _describes_plain_values(kind):
+            native &= not get_args(hint) or kind not in (abc.Iterable, abc.Reversible)
+            pending += get_args(hint)
+        else:
+            foreign.append(kind)
+    return Shape(native and not foreign, tuple(records), tuple(foreign), problem)
+
+
+_cached_shape = functools.lru_cache(1024)(_shape)
+
+
+def _accepted(hint: Any) -> bool:
+    try:
+        msgspec.msgpack.Decoder(hint)
+    except TypeError:
+        return False
+    return True
+
+
+def _is_custom(kind: Any) -> bool:
+    return isinstance(kind, type) and isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType)
+
+
+def _describes_plain_values(kind: type) -> bool:
+    """Such as `object` and `Iterable`."""
+    try:
+        return any(issubclass(one, kind) for one in _DECODED)
+    except TypeError:  # a protocol that cannot be checked
+        return False

@@ -1,0 +1,123 @@
+"""Takes a value apart, for the payloads that need more than msgspec's encoder: notes, models or a converter."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import sys
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from kvstore.runs import envelope
+from kvstore.runs.envelope import Note
+from kvstore.workflows.payload_hints import Converter, field_names, is_model, is_record, stored_names
+
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+_LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
+
+
+class Writer:
+    """Invariant: values are counted in the order in which `envelope.load` visits them."""
+
+    def __init__(self, converter: Converter | None, *, zones: bool, classes: bool) -> None:
+        self._converter = converter
+        self._zones = zones
+        self._classes = classes
+        self._notes: dict[int, Note] = {}
+        self._count = 0
+        self._models = 0  # that enclose the current value
+
+    def write(self, value: object) -> bytes:
+        body = msgspec.msgpack.encode(self._visit(value))
+        return envelope.join(body, envelope.pack(self._notes) if self._notes else b"")
+
+    def _visit(self, value: Any) -> Any:
+        kind, place = type(value), self._count
+        self._count += 1
+        if kind in _PLAIN:
+            return value
+        if is_model(kind):
+            return self._model(value, place)
+        if (self._classes or self._models) and kind not in (list, dict) and place not in self._notes:
+            self._notes[place] = Note(_names(kind))
+        if kind is datetime and self._zones and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
+            zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+            classes = self._notes.get(place, Note()).classes
+            self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
+        if kind in _LEAVES or isinstance(value, UUID):
+            return value
+        if isinstance(value, dict):
+            items = {self._visit(key): self._visit(one) for key, one in value.items()}
+            if len(items) != len(value):
+                raise ValueError("two keys of a dict have the same stored form")
+            return items
+        if isinstance(value, list | tuple | set | frozenset):
+            return tuple(map(self._visit, value))
+        self._count = place
+        return self._visit(self._simplify(value))
+
+    def _simplify(self, value: Any) -> Any:
+        kind = type(value)
+        if isinstance(value, enum.Enum):
+            return value.value
+        if isinstance(value, msgspec.Struct):
+            return _struct(value)
+        if is_record(kind):
+            return _fields(value)
+        if kind is msgspec.Raw:
+            return msgspec.msgpack.decode(value)
+        if self._converter is not None and self._converter.handles(kind):
+            return self._converter.encode(value)
+        if self._models:
+            if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
+                return value.get_secret_value()
+            if (simple := sys.modules["pydantic_core"].to_jsonable_python(value)) is not value:
+                return simple
+        raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
+
+    def _model(self, model: Any, place: int) -> Any:
+        """Stores the fields as they are, so that the reader need not run validators on their own output."""
+        kind: Any = type(model)
+        given = getattr(model, "model_fields_set", field_names(kind))
+        unset = tuple(name for name in field_names(kind) if name not in given)
+        self._notes.setdefault(place, Note(_names(kind), unset))
+        self._count = place
+        self._models += 1
+        try:
+            if getattr(kind, "__pydantic_root_model__", False):
+                return self._visit(model.root)
+            return self._visit(_fields(model) | (getattr(model, "__pydantic_extra__", None) or {}))
+        except (TypeError, ValueError):  # a field has a type that only the model's own serializer knows
+            self._notes = {at: note for at, note in self._notes.items() if at < place}
+            self._count = place
+            return self._visit(kind.__pydantic_serializer__.to_python(model, mode="json", round_trip=True))
+        finally:
+            self._models -= 1
+
+
+@functools.lru_cache(1024)
+def _names(kind: type) -> tuple[str, ...]:
+    return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:] if is_record(base)))
+
+
+def _fields(record: Any) -> dict[str, Any]:
+    values = ((name, getattr(record, name, msgspec.UNSET)) for name in field_names(type(record)))
+    return {name: value for name, value in values if value is not msgspec.UNSET}
+
+
+def _struct(struct: msgspec.Struct) -> Any:
+    """The same layout as msgspec's encoder."""
+    config, values, keys = struct.__struct_config__, _fields(struct), stored_names(type(struct))
+    tag = {} if config.tag is None else {config.tag_field: config.tag}
+    if config.array_like:
+        return [*tag.values(), *values.values()]
+    for field in msgspec.structs.fields(struct) if config.omit_defaults else ():
+        value = values.get(field.name)
+        if value is field.default or (type(value) is field.default_factory in (list, dict, set) and not value):
+            values.pop(field.name, None)
+    return tag | {keys[name]: value for name, value in values.items()}
