@@ -8,6 +8,7 @@ Invariant: time and randomness come from the client or the loop, so that workers
 """
 
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.workflows.check import CheckReport, RunProblem
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.client_types import RunId
 from kvstore.workflows.context import RunContext, current
@@ -45,6 +46,7 @@ from kvstore.workflows.worker import Worker
 
 __all__ = [
     "Cancelled",
+    "CheckReport",
     "Codec",
     "CodecError",
     "Converter",
@@ -64,6 +66,7 @@ __all__ = [
     "RunNotFound",
     "RunPage",
     "RunPaused",
+    "RunProblem",
     "Step",
     "UnreadableRecord",
     "Worker",

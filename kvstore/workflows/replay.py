@@ -197,6 +197,12 @@ class Replay(Scheduler):
         self._origins.append((error, replace(failure, position=entry.position)))
         return error
 
+    def is_journalled(self, error: BaseException) -> bool:
+        """Whether the exception is the outcome of a call, rather than one that the code raised."""
+        if isinstance(error, BaseExceptionGroup) and all(map(self.is_journalled, error.exceptions)):
+            return True
+        return any(known is error for known, _ in self._origins)
+
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         parent = self._branch()
         parent.tasks += 1

@@ -7,19 +7,28 @@ import inspect
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from typing import Any
 
 from kvstore.workflows import payload
-from kvstore.workflows.context import CURRENT, RunContext
+from kvstore.workflows.context import CURRENT, Progress, RunContext
 from kvstore.workflows.step_clients import PLAIN
 
 
-@dataclass
-class StepRecord:
+class StepRecord(Progress):
     """What the steps inside a `step_context` block have reported."""
 
-    published: dict[str, Any] = field(default_factory=dict)
+    def __init__(self, details: Any, *, cancelled: bool) -> None:
+        super().__init__(details, cancelled=cancelled)
+        self.heartbeats: list[Any] = []
+        self.published: dict[str, Any] = {}
+
+    def cancel(self) -> None:
+        """Make `current().cancelled` true. Any thread may call this."""
+        self._cancelled = True
+
+    def beat(self, details: Any) -> None:
+        # As with a worker, the details must be storable, and later changes to them are not seen.
+        self.heartbeats.append(payload.decode(payload.encode(details, "the heartbeat's details")))
 
 
 @contextmanager
@@ -31,11 +40,13 @@ def step_context(
     attempt: int = 1,
     idempotency_key: str | None = None,
     kv: Any = None,
+    heartbeat_details: Any = None,
+    cancelled: bool = False,
 ) -> Iterator[StepRecord]:
     """Set `current()` for the steps that the block calls. The default `idempotency_key` is random."""
     if type(attempt) is not int or attempt < 1:
         raise ValueError(f"attempt must be an integer of at least 1, not {attempt!r:.60}")
-    record = StepRecord()
+    record = StepRecord(heartbeat_details, cancelled=cancelled)
 
     def client() -> Any:
         if kv is None:
@@ -46,7 +57,9 @@ def step_context(
         record.published[name] = payload.decode(value)
 
     key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
-    token = CURRENT.set(RunContext(run_id, workflow, key, attempt, step=step, _kv=client, _publish=publish))
+    token = CURRENT.set(
+        RunContext(run_id, workflow, key, attempt, step=step, _kv=client, _publish=publish, progress=record)
+    )
     try:
         yield record
     finally:

@@ -13,10 +13,11 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client
-from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.bridge import C, Resource, bridged
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs.records import Run
 from kvstore.workflows import step_clients
+from kvstore.workflows.check import CheckReport, RunProblem, check_runs
 from kvstore.workflows.client import Ending, Workflows
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
@@ -87,6 +88,14 @@ class Worker(Resource[C]):
     def runs(self) -> Workflows[C]:
         """A `Workflows` whose `start` executes the run in this worker, if it serves the workflow and has room."""
         return EagerWorkflows(self._kv, self._settings.payloads, lambda: self._membership)
+
+    @bridged
+    async def check(self, kv: Client, on_problem: Callable[[RunProblem], object] | None = None) -> CheckReport:
+        """Replay the unfinished runs against these workflows, and report those that would pause or newly fail.
+
+        Call it without starting the worker. It runs no step and needs only a read grant.
+        """
+        return await check_runs(kv, self._settings.catalog, self._settings.payloads, on_problem)
 
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:

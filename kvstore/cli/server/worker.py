@@ -21,6 +21,7 @@ from kvstore.base.errors import KVError, StartRefused
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
+from kvstore.cli.server.worker_check import check_deployment
 from kvstore.cli.server.worker_modules import load_workflows
 from kvstore.cli.target import new_event_loop, target_of, target_options
 from kvstore.client import Client
@@ -55,18 +56,21 @@ log = logging.getLogger("kvstore.workflows.worker")
     metavar="DURATION",
     help="Time for running steps to finish after SIGTERM or Ctrl-C.",
 )
+@click.option("--check", is_flag=True, help="Replay the unfinished runs against this code, change nothing, and exit.")
 @click.option("--metrics-listen", metavar="HOST:PORT", help="Serve Prometheus metrics, without authentication.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", help="Verbosity."
 )
 @functools.partial(target_options, outermost=True)
-def worker(modules: tuple[str, ...], metrics_listen: str | None, log_level: str, **options: Any) -> None:
+def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, log_level: str, **options: Any) -> None:
     """Execute the workflows of one or more Python modules.
 
     MODULE is a name such as shop.orders, looked up in the current directory first, or the path of a file. The worker
     serves every @workflow function that it defines or imports by name. Logs go to stderr, as JSON with -o json.
 
     SIGTERM or Ctrl-C lets running steps finish, and hands the runs to other workers. A second signal ends the wait.
+
+    --check exits with 1 if a run would pause or newly fail, or if its version is missing.
     """
     target = target_of(click.get_current_context())
     workflows = [workflow for module in modules for workflow in load_workflows(module)]
@@ -79,6 +83,9 @@ def worker(modules: tuple[str, ...], metrics_listen: str | None, log_level: str,
                 raise click.UsageError(str(error)) from None
             if not logging.getLogger().handlers:  # a module may have configured logging
                 logs.configure(node="worker", form=target.output, level=log_level)
+            if check:
+                runner = stack.enter_context(asyncio.Runner(loop_factory=new_event_loop))
+                return runner.run(check_deployment(kv, instance, as_json=target.json))
             if metrics_listen is not None:
                 stack.enter_context(_metrics_server(metrics_listen, instance.metrics))
             stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).run(_serve(kv, instance))

@@ -1,0 +1,40 @@
+"""`kvstore worker --check`: prints which unfinished runs the code cannot continue."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+import click
+
+from kvstore.base.errors import KVError
+from kvstore.cli import failure
+from kvstore.cli.coordination.workflows_text import visible
+from kvstore.cli.render import counted, note, print_json
+from kvstore.client import Client
+from kvstore.workflows import RunProblem, Worker
+
+_VERDICTS = {"pause": "would pause", "fail": "would fail", "missing": "would not run"}
+
+
+async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool) -> None:
+    """Raises CommandFailed."""
+
+    def print_problem(problem: RunProblem) -> None:
+        click.echo(visible(f"{problem.id} ({problem.name}) {_VERDICTS[problem.kind]}: {problem.reason}"))
+
+    try:
+        async with kv:
+            report = await worker.check(None if as_json else print_problem)
+    except KVError as error:
+        raise failure.from_error(error, reading=True) from None
+    if as_json:
+        counts = {"ok": report.ok, "checked": report.checked, "problem_count": report.problem_count}
+        print_json({**counts, "problems": [asdict(one) for one in report.problems], "unserved": dict(report.unserved)})
+    else:
+        for name, count in sorted(report.unserved.items()):
+            note(f"warning: skipped {counted(count, 'run')} of workflow {name!r}, which this code does not define")
+    checked = counted(report.checked, "unfinished run")
+    if not report.ok:
+        raise failure.CommandFailed("CHECK_FAILED", f"{report.problem_count:,} of {checked} cannot continue")
+    if not as_json:
+        click.echo(f"checked {checked}: no problems")

@@ -1,0 +1,155 @@
+"""Replays the unfinished runs against a worker's code, to test a deployment before it starts.
+
+Invariant: this only reads. The calls that workflow code makes beyond its journal are dropped, so no step runs.
+Invariant: one run's journal is in memory at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from kvstore.client import Client, Item
+from kvstore.runs import queries, store
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.records import FINISHED, Failure, Run, decode
+from kvstore.runs.rules import RULES
+from kvstore.runs.views import RunInfo
+from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.errors import UnreadableRecord, WorkflowError
+from kvstore.workflows.payload import Payloads
+from kvstore.workflows.replay import Replay
+from kvstore.workflows.worker_runner import Catalog
+
+PROBLEMS_MAX = 10_000
+REASON_CHARACTERS_MAX = 1_000
+READS_MAX = 3
+_ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
+
+Kind = Literal["pause", "fail", "missing"]
+Finding = tuple[Kind, str]
+
+
+@dataclass(frozen=True, slots=True)
+class RunProblem:
+    id: str
+    name: str
+    kind: Kind  # the run would pause, it would fail, or its workflow or version is missing
+    reason: str
+
+
+@dataclass(slots=True)
+class CheckReport:
+    checked: int = 0
+    problem_count: int = 0
+    problems: list[RunProblem] = field(default_factory=list)  # the first PROBLEMS_MAX
+    unserved: Counter[str] = field(default_factory=Counter)  # the unchecked runs of other workflows, by name
+
+    @property
+    def ok(self) -> bool:
+        return not self.problem_count
+
+
+class _Rehearsal(Replay):
+    @property
+    def replaying(self) -> bool:
+        return True
+
+
+async def check_runs(
+    kv: Client, catalog: Catalog, payloads: Payloads, on_problem: Callable[[RunProblem], object] | None
+) -> CheckReport:
+    report = CheckReport()
+    # A worker that serves some of these workflows is probably the one being replaced.
+    served = (worker.workflows for worker in (await queries.workers(kv)).values())
+    replaced = {name for names in served if any(name in catalog for name in names) for name in names}
+    async for run in _unfinished(kv):
+        finding: Finding | None
+        if run.name in catalog:
+            finding = await _check(kv, catalog, payloads, run)
+        elif run.name in replaced:
+            finding = "missing", f"workflow {run.name!r} is not defined, although the current workers serve it"
+        else:
+            if run.name in report.unserved or len(report.unserved) < PROBLEMS_MAX:
+                report.unserved[run.name] += 1
+            continue
+        report.checked += 1
+        if finding is not None:
+            problem = RunProblem(run.id, run.name, finding[0], finding[1][:REASON_CHARACTERS_MAX])
+            report.problem_count += 1
+            if len(report.problems) < PROBLEMS_MAX:
+                report.problems.append(problem)
+            if on_problem is not None:
+                on_problem(problem)
+    return report
+
+
+async def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
+    cursor = None
+    while True:
+        page = await queries.list_runs(kv, limit=LIST_RUNS_MAX, cursor=cursor)
+        for run in page.runs:
+            if run.status not in FINISHED:
+                yield run
+        if (cursor := page.cursor) is None:
+            return
+
+
+async def _check(kv: Client, catalog: Catalog, payloads: Payloads, run: RunInfo) -> Finding | None:
+    """A worker may write between two pages of the journal, so a finding counts once a second read agrees."""
+    keys, finding, seen = RunKeys(run.id), None, 0
+    for _ in range(READS_MAX):
+        items = [item async for item in store.scan(kv, keys.prefix, start=keys.input)]
+        previous, seen = seen, max((item.mod_revision for item in items), default=0)
+        if seen == previous:
+            break
+        try:
+            finding = await _examine(catalog, payloads, keys, items)
+        except (WorkflowError, UnreadableRecord) as error:
+            finding = "pause", str(error)
+        if finding is None:
+            break
+    return finding
+
+
+async def _examine(catalog: Catalog, payloads: Payloads, keys: RunKeys, items: list[Item]) -> Finding | None:
+    run = next((decode(Run, item.value) for item in items if item.key == keys.record), None)
+    if run is None or run.status in FINISHED or not (versions := catalog.get(run.name)):
+        return None
+    if (workflow := versions.get(max(versions) if run.version is None else run.version)) is None:
+        return "missing", f"version {run.version} of workflow {run.name!r} is not defined"
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[Finding | None] = loop.create_future()
+
+    def outside_task() -> None:
+        if not done.cancelled():
+            try:
+                done.set_result(_replay(workflow, payloads, run, store.Contents.of(keys, items)))
+            except Exception as error:
+                done.set_exception(error)
+
+    loop.call_soon(outside_task)
+    return await done
+
+
+def _replay(workflow: Workflow[..., Any], payloads: Payloads, run: Run, contents: store.Contents) -> Finding | None:
+    journal = contents.journal
+    replay = _Rehearsal(run, journal, payloads)  # type: ignore[abstract]  # a loop without I/O
+    if replay.rules > RULES:
+        return "pause", "the run needs a newer release"
+    replay.pauses_on_error = workflow.on_error == "pause"
+    try:
+        replay.start(functools.partial(workflow.execute, contents.input or b""))
+        if replay.error is None or any(one.kind in _ENDINGS for one in journal.values()):
+            return None
+        if replay.is_journalled(replay.error):
+            return None  # the call failed under the code that is deployed
+        failure = Failure.of(replay.error)
+        return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
+    finally:
+        replay.discard()
