@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from kvstore.base.errors import TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
 from kvstore.runs.errors import RunConflict, UnreadableRecord
+from kvstore.runs.gates import free_slot, move_ticket
 from kvstore.runs.generations import Seen
 from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
@@ -120,7 +121,10 @@ async def delete(store: Store, run_id: str, *, now: int, force: bool = False, ex
             if not force:
                 raise
             if found := await store.get_record(keys.record):
-                await _delete_in_steps(store, keys, found.value, [])
+                slot = await store.get_record(keys.slot)
+                await _delete_in_steps(
+                    store, keys, found.value, free_slot(slot.value, now, found.value) if slot else []
+                )
             break
         if stored is None:
             return False
@@ -168,7 +172,7 @@ def _delete_group(keys: RunKeys) -> DeleteRange:
 
 
 def _unindex(keys: RunKeys, run: Run) -> list[TxnOperation]:
-    return [Delete(0, key) for key in (*stored_keys(run), *index_keys(keys, run))]
+    return [Delete(0, key) for key in (*stored_keys(run), *index_keys(keys, run))] + move_ticket(run, None)
 
 
 async def _cancel_in_parent(store: Store, run: Run, now: int) -> Plan:

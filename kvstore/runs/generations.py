@@ -13,6 +13,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from kvstore.operations import Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import SIGNALS_MAX
@@ -57,6 +59,7 @@ def next_generation(run: Run, now: int, *, nonce: str, version: int, signals_rea
         clean_claim=run.claims,
         crashes=0,
         retried_at=None,
+        ticket=run.ticket and replace(run.ticket, state="continued"),
     )
 
 

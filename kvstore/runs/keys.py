@@ -12,11 +12,15 @@ workflows/PP/run/{ID}/seen          the last signals that earlier generations re
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
 workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
+workflows/PP/first/NAME/V/RANK/ID   the same for a run with a priority, once it is due; RANK is 7 digits and a TIME
+workflows/PP/future/TIME/ID         the same for a run with a priority, until it is due
 workflows/PP/held/WORKER/ID         empty; rewritten to notify the owner of a message
 workflows/PP/expiry/TIME/ID         empty; the finished run may be deleted from TIME on
 workflows/PP/started/TIME/ID        the workflow's name, for listing
 workflows/PP/tag/DIGEST/TIME/ID     the same, for the runs with one tag
 workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
+
+The keys of concurrency and rate limits are in gates.py.
 """
 
 from __future__ import annotations
@@ -28,14 +32,17 @@ from urllib.parse import unquote
 
 from kvstore.base.errors import Invalid
 from kvstore.base.key_ranges import prefix_end as prefix_end  # for kvstore.workflows, which may not import kvstore.base
-from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, TIME_MAX
+from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, PRIORITY_MAX, TIME_MAX
 
 ROOT = b"workflows/"
 WORKERS = ROOT + b"workers/"
 PARTITIONS = 16
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
-_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+/[^/]+|expiry|started|tag/[^/]+)/(\d{14})/([^/]+)")
+_TIMED = re.compile(
+    rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|expiry|future|gate|started|tag/[^/]+)/"
+    rb"|first/[^/]+/[^/]+/\d{7})(\d{14})/([^/]+)"
+)
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -69,8 +76,30 @@ def stamp(time: int) -> bytes:
     return b"%014d" % min(max(time, 0), TIME_MAX)
 
 
-def due_prefix(partition: int, name: str, version: int | None) -> bytes:
-    return b"%s%02d/due/%s/%s/" % (ROOT, partition, escape_name(name), b"any" if version is None else b"%d" % version)
+def rank(priority: int) -> bytes:
+    """Sorts higher priorities first."""
+    return b"%07d" % (PRIORITY_MAX - priority)
+
+
+def priority_of(ranked_key: bytes) -> int:
+    return PRIORITY_MAX - int(ranked_key.rsplit(b"/", 2)[1][:7])
+
+
+def due_prefix(partition: int, name: str, version: int | None, *, ranked: bool = False) -> bytes:
+    area = ranked_prefix(partition) if ranked else b"%s%02d/due/" % (ROOT, partition)
+    return b"%s%s/%s/" % (area, escape_name(name), b"any" if version is None else b"%d" % version)
+
+
+def ranked_prefix(partition: int) -> bytes:
+    return b"%s%02d/first/" % (ROOT, partition)
+
+
+def future_prefix(partition: int) -> bytes:
+    return b"%s%02d/future/" % (ROOT, partition)
+
+
+def reminder_prefix(partition: int) -> bytes:
+    return b"%s%02d/gate/" % (ROOT, partition)
 
 
 def held_prefix(partition: int, worker: str | None = None) -> bytes:
@@ -94,7 +123,7 @@ def worker_key(worker: str) -> bytes:
 
 
 def parse_timed(key: bytes) -> tuple[int, str] | None:
-    """The time and run id of a due, expiry, started or tag key. None for a foreign key."""
+    """The time and run id of a key that ends in TIME/ID. None for a foreign key."""
     if (match := _TIMED.fullmatch(key)) and (run_id := unescape(match[2])):
         return int(match[1]), run_id
     return None
@@ -126,6 +155,7 @@ class RunKeys:
         self.result = prefix + b"result"
         self.seen = prefix + b"seen"
         self.signals = prefix + b"signals"
+        self.slot = prefix + b"slot"
         self.wake = prefix + b"wake"
 
     def entry(self, position: str) -> bytes:
@@ -142,6 +172,12 @@ class RunKeys:
 
     def published(self, name: str) -> bytes:
         return self.publications + escape_name(name, "published value's name")
+
+    def ranked(self, name: str, version: int | None, priority: int, time: int) -> bytes:
+        return due_prefix(self.partition, name, version, ranked=True) + rank(priority) + stamp(time) + b"/" + self._id
+
+    def future(self, time: int) -> bytes:
+        return future_prefix(self.partition) + stamp(time) + b"/" + self._id
 
     def held(self, worker: str) -> bytes:
         return held_prefix(self.partition, worker) + self._id

@@ -70,6 +70,8 @@ class Ticket(Record, frozen=True):
     state: Literal["waiting", "reserved", "held", "continued"]
     arrived_at: Time
     revision: int = 0  # of the input; it orders the arrivals of one millisecond
+    version: int = 0  # of the workflow, whose limits apply
+    fresh: bool = False  # no code of this generation has run
 
 
 class Run(Record, frozen=True):
@@ -99,7 +101,7 @@ class Run(Record, frozen=True):
     signals_read: int = 0  # by earlier generations
     trace: str = ""  # see traces.py. If a 0.3.0 client drops it, the run continues in a new trace
     priority: int = 0  # higher goes first
-    timeout_from: Time | None = None  # the end of the delay, or of the wait for a limit
+    timeout_from: Time | None = None  # the end of the delay, or of the wait for a limit. Fixed once the code has run
     ticket: Ticket | None = None  # while an unfinished run is subject to a limit
     result_notes: bytes = b""  # see envelope.py
 

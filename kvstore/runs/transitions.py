@@ -1,6 +1,6 @@
 """The conditions and writes that change a run's status. These functions perform no I/O.
 
-Invariant: a run's due, held, owner and expiry keys follow from its record. `move` writes them all in one transaction.
+Invariant: a run's due, held, owner, expiry and gate keys follow from its record. `move` writes them in one transaction.
 Invariant: the record of a running run changes only together with the removal of its owner key, or by its owner.
 Invariant: no message is lost. `deliver` writes the message and the wake key, provided that the record is unchanged.
   - A waiting run becomes pending in the same transaction.
@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from kvstore.base.errors import Invalid
 from kvstore.operations import Compare, Condition, Delete, Put, TxnOperation
 from kvstore.runs import envelope
+from kvstore.runs.gates import move_ticket
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
+from kvstore.runs.records import FINISHED, Failure, Message, Owner, Parent, Run, Status, decode, encode
 from kvstore.runs.rules import RULES
 
 
@@ -56,10 +57,17 @@ def stored_keys(run: Run) -> dict[bytes, bytes]:
         values[keys.owner] = owner_value(run)
         values[keys.held(run.worker)] = b""
     if run.due_at is not None:
-        values[keys.due(run.name, run.version, run.due_at)] = data
+        values[due_key(keys, run, run.due_at)] = data
     if run.expires_at is not None:
         values[keys.expiry(run.expires_at)] = b""
     return values
+
+
+def due_key(keys: RunKeys, run: Run, time: int) -> bytes:
+    """Ranked keys sort by priority before time, so only a run that is already due can have one."""
+    if not run.priority:
+        return keys.due(run.name, run.version, time)
+    return keys.ranked(run.name, run.version, run.priority, time) if time <= run.updated_at else keys.future(time)
 
 
 def index_keys(keys: RunKeys, run: Run) -> list[bytes]:
@@ -72,12 +80,15 @@ def move(old: Run | None, new: Run) -> list[TxnOperation]:
     return [
         *(Put(0, key, value) for key, value in after.items()),
         *(Delete(0, key) for key in before if key not in after),
+        *(move_ticket(old, new) if new.ticket or (old and old.ticket) else ()),
     ]
 
 
 def with_status(run: Run, status: Status, now: int, **fields: Any) -> Run:
     """The next record, without the fields that belonged to the previous status."""
     cleared = {"worker": "", "due_at": None, "expires_at": None, "waiting_for": "", "error": None}
+    if status in FINISHED:
+        fields["ticket"] = None
     return replace(run, status=status, updated_at=now, **(cleared | fields))
 
 
@@ -123,7 +134,14 @@ def claim(due: Stored, worker: str, now: int, version: int | None = None) -> tup
 
 def claimed(run: Run, worker: str, now: int, version: int | None) -> Run:
     version = version if run.version is None else run.version
-    return with_status(run, "running", now, worker=worker, claims=run.claims + 1, version=version)
+    ticket = run.ticket and replace(run.ticket, state="held")
+    return with_status(run, "running", now, worker=worker, claims=run.claims + 1, version=version, ticket=ticket)
+
+
+def promote(due: Stored, now: int) -> Plan:
+    """Give a run with a priority its ranked key, now that it is due."""
+    run = due.run
+    return Plan([due.unchanged()], move(run, with_status(run, "pending", max(now, run.due_at or 0), due_at=run.due_at)))
 
 
 def release(run: Run, now: int, *, crashed: bool = False) -> Plan:

@@ -36,6 +36,7 @@ from kvstore.workflows import failures, methods, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
+from kvstore.workflows.flow import Flow, LimitKey, RateLimit
 from kvstore.workflows.payload import Signature
 from kvstore.workflows.replay import Replay, running
 
@@ -126,6 +127,9 @@ class Workflow(_Definition, Generic[P, R]):
         cron: str | None = None,
         timezone: str = "UTC",
         on_error: Literal["fail", "pause"] = "fail",
+        concurrency: int | None = None,
+        rate_limit: RateLimit | None = None,
+        limit_key: LimitKey | None = None,
     ) -> None:
         super().__init__(function, name, "workflow")
         if not inspect.iscoroutinefunction(self.function):
@@ -140,6 +144,10 @@ class Workflow(_Definition, Generic[P, R]):
         if on_error not in ("fail", "pause"):
             raise ValueError(f'on_error must be "fail" or "pause", not {on_error!r:.60}')
         self.on_error = on_error
+        self.flow: Flow | None = None
+        if (concurrency, rate_limit, limit_key) != (None, None, None):
+            called = MethodType(self.function, self) if self.receiver else self.function
+            self.flow = Flow(called, concurrency, rate_limit, limit_key)
 
     @overload
     def __get__(
@@ -259,6 +267,9 @@ class WorkflowOptions(TypedDict, total=False):
     cron: str | None
     timezone: str
     on_error: Literal["fail", "pause"]
+    concurrency: int | None
+    rate_limit: RateLimit | None
+    limit_key: LimitKey | None
 
 
 class StepOptions(TypedDict, total=False):
@@ -300,6 +311,9 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
     None keeps the run) from its end. `cron` starts runs on a schedule, in `timezone`.
 
     With `on_error="pause"`, an unhandled exception other than FailRun pauses the run instead of rolling it back.
+
+    Across all workers, at most `concurrency` runs have begun and not finished, and with `rate_limit=(n, seconds)` at
+    most n begin in any such period. `limit_key` takes the workflow's arguments; each of its values has its own limits.
     """
     return functools.partial(Workflow, **options) if function is None else Workflow(function, **options)
 

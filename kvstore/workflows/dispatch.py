@@ -1,4 +1,4 @@
-"""Hands due keys to a bounded number of tasks, oldest first.
+"""Hands due keys to a bounded number of tasks: highest priority first, and then oldest first.
 
 Each range has one preferred worker, and the others treat its keys as due a little later. Workers therefore rarely
 compete for a key, while the keys of a full or paused worker soon become the oldest for everyone.
@@ -18,6 +18,7 @@ from kvstore.workflows.worker_tasks import Retrier, now_ms, timer_seconds
 
 TAKEOVER_MS = 250
 RETRY_SECONDS = 0.5
+LOADING_MS = 1_000  # how long a range that is being read may hold up the keys that it might precede
 
 
 def takeover_delay(workers: list[str], worker: str, partition: int) -> int:
@@ -32,6 +33,7 @@ class Dispatcher:
     ) -> None:
         self.tasks: dict[asyncio.Task[None], None] = {}  # dicts keep the order deterministic
         self._heads: dict[Head, None] = {}  # those with entries
+        self._loading: dict[Head, int] = {}  # with the time until which each is awaited
         self._kv = kv
         self._retrier = retrier
         self._action = action
@@ -42,7 +44,18 @@ class Dispatcher:
         self._timer: asyncio.TimerHandle | None = None
         self._scheduled = False
 
+    @property
+    def backlog(self) -> bool:
+        """Whether new work would have to wait."""
+        if len(self.tasks) >= self._concurrency:
+            return True
+        return bool(self._heads) and min(map(_ready_at, self._heads)) <= now_ms(self._kv)
+
     def changed(self, head: Head) -> None:
+        if head.loading:
+            self._loading.setdefault(head, now_ms(self._kv) + LOADING_MS)
+        elif self._loading.pop(head, None) is not None and self._heads:
+            self._schedule()
         if head.entries:
             self._heads[head] = None
             self._schedule()
@@ -51,11 +64,7 @@ class Dispatcher:
 
     def offer(self, run_id: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None] | None:
         """Start work that has no due key, if a slot is free. Invariant: it never overtakes a key that is ready."""
-        if len(self.tasks) >= self._concurrency:
-            return None
-        if self._heads and min(map(_ready_at, self._heads)) <= now_ms(self._kv):
-            return None
-        return self._start(run_id, work)
+        return None if self.backlog else self._start(run_id, work)
 
     def stop(self) -> None:
         """Start no more tasks."""
@@ -76,18 +85,25 @@ class Dispatcher:
         self._cancel_timer()
         now = now_ms(self._kv)
         while self._heads and len(self.tasks) < self._concurrency:
-            head = min(self._heads, key=_ready_at)
-            if (remaining := _ready_at(head) - now) > 0:
+            head = min(self._heads, key=partial(_order, now))
+            priority = head.entries[0].priority
+            if (remaining := max(_ready_at(head), self._held_until(priority)) - now) > 0:
                 self._timer = self._loop.call_later(timer_seconds(remaining / 1000), self._schedule)
                 break
             index = 0
             if head.delay_ms:  # the preferred worker may be claiming the first keys right now
-                ready = bisect_right(head.entries, now - head.delay_ms, key=lambda due: due.time)
+                last = (-priority, now - head.delay_ms)
+                ready = bisect_right(head.entries, last, key=lambda due: (-due.priority, due.time))
                 index = self._kv.random.randrange(ready)
             due = head.entries[index]
             head.apply(due.key, None)
             self._start(due.run_id, partial(self._handle, due), head)
         self._scheduled = False
+
+    def _held_until(self, priority: int) -> int:
+        """Priorities are strict. Arrival order is worth a wait only when the worker starts."""
+        awaited = (time for head, time in self._loading.items() if head.ranked or priority < 0 or not head.filled)
+        return max(awaited, default=0)
 
     def _start(self, run_id: str, work: Callable[[], Awaitable[None]], head: Head | None = None) -> asyncio.Task[None]:
         task = self._loop.create_task(self._run(run_id, work, head), context=self._context.copy())
@@ -108,6 +124,11 @@ class Dispatcher:
     def _finished(self, task: asyncio.Task[None]) -> None:
         del self.tasks[task]
         self._schedule()
+
+
+def _order(now: int, head: Head) -> tuple[bool, int, int]:
+    ready_at = _ready_at(head)
+    return (True, 0, ready_at) if ready_at > now else (False, -head.entries[0].priority, ready_at)
 
 
 def _ready_at(head: Head) -> int:

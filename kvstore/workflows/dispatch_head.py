@@ -1,4 +1,4 @@
-"""The first keys of a range that is ordered by time, kept current by watch events and refilled by scans.
+"""The first keys of a range that is ordered by time or rank, kept current by watch events and refilled by scans.
 
 Invariant: every key below `_boundary` is in memory, has been taken, or will arrive as an event. A key in memory may
            already be deleted, so whatever acts on it must be conditional.
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvstore.client import Client
-from kvstore.runs.keys import parse_timed, prefix_end
+from kvstore.runs.keys import parse_timed, prefix_end, priority_of
 from kvstore.workflows.worker_tasks import Retrier
 
 KEYS_MIN = 8
@@ -26,12 +26,16 @@ class Due(NamedTuple):
     time: int
     run_id: str
     value: bytes
+    priority: int = 0
 
 
 class Head:
     """Empty until the first `reset`, which must follow the opening of the watch."""
 
-    def __init__(self, prefix: bytes, on_change: Callable[[Head], None]) -> None:
+    def __init__(self, prefix: bytes, on_change: Callable[[Head], None], *, ranked: bool = False) -> None:
+        self.ranked = ranked
+        self.filled = False  # at least once
+        self._failing = False
         self.entries: list[Due] = []  # in key order
         self.delay_ms = 0  # how long due keys are left to other workers
         self._prefix = self._boundary = prefix
@@ -40,6 +44,11 @@ class Head:
         self._low = asyncio.Event()
         self._pause = 0.0
         self._changed: set[bytes] | None = None  # during a scan, the keys for which it may be outdated
+
+    @property
+    def loading(self) -> bool:
+        """Whether the range may have keys, none of which is known yet, and nothing suggests that it is unavailable."""
+        return not self.entries and not self._failing and (self._boundary < self._end or self._changed is not None)
 
     def apply(self, key: bytes, value: bytes | None) -> None:
         """Record a put, or a delete if `value` is None."""
@@ -62,8 +71,13 @@ class Head:
 
     def reset(self, pause: float = 0.0) -> None:
         """Read the range again after `pause` seconds, including the keys that were taken."""
-        self._pause = pause
+        self._pause, self._failing = pause, pause > 0
         self._truncate(self._prefix)
+        self._settle()
+
+    def set_empty(self) -> None:
+        """Instead of `reset`, if the range was empty after the watch had opened."""
+        self.entries, self._boundary, self._failing = [], self._end, False
         self._settle()
 
     async def keep_filled(self, kv: Client, retrier: Retrier) -> None:
@@ -76,6 +90,9 @@ class Head:
 
     async def fill(self, kv: Client) -> None:
         start = reached = self._boundary
+        if start == self._end:
+            self._low.clear()
+            return
         # The scan may miss a concurrent write, so accept all events until its extent is known.
         self._boundary, self._changed = self._end, set()
         try:
@@ -83,7 +100,7 @@ class Head:
             for item in page.items:
                 if item.key not in self._changed:
                     self._insert(item.key, item.value)
-            reached = page.cursor or self._end
+            reached, self.filled, self._failing = page.cursor or self._end, True, False
         finally:
             self._changed = None
             self._truncate(reached)
@@ -92,7 +109,7 @@ class Head:
 
     def _insert(self, key: bytes, value: bytes) -> None:
         if parsed := parse_timed(key):
-            insort(self.entries, Due(key, *parsed, value))
+            insort(self.entries, Due(key, *parsed, value, priority_of(key) if self.ranked else 0))
 
     def _truncate(self, boundary: bytes) -> None:
         self._boundary = min(self._boundary, boundary)

@@ -220,7 +220,9 @@ class Execution:
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
                 child = call.variables.run(tracing.child_of, run, child)
-                journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
+                journal.add(
+                    replace(entry, ref=child_id), transitions.create(replace(child, priority=run.priority), arguments)
+                )
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
         self._waiting[call] = None
@@ -275,7 +277,8 @@ class Execution:
         entries, timeout = self._journal.entries, self._workflow.timeout
         if timeout is None or self._replay.returned or "cancel" in entries or "timeout" in entries:
             return None
-        return after(self._run.retried_at or self._run.continued_at or self._run.created_at, timeout)
+        run = self._run
+        return after(max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0), timeout)
 
     def _stop_due(self) -> tuple[int, str] | None:
         """The time and kind of an interruption that the code has not seen yet."""

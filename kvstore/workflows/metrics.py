@@ -32,6 +32,8 @@ class WorkerMetrics:
         self.step_seconds = histogram("step_seconds", "Duration of a step attempt.")
         self.claim_delay = histogram("claim_delay_seconds", "Time from when a run was due until it was claimed.")
         self.eager_starts = counter("eager_starts", "Runs that began in the worker that started them, without a claim.")
+        self.limit_arrivals = counter("limit_arrivals", "Runs queued for a concurrency or rate limit.", "workflow")
+        self.limit_wait = histogram("limit_wait_seconds", "Time from when a run was due until its limits let it pass.")
         self.conflicts = counter("claim_conflicts", "Claims that failed because the run had been claimed or changed.")
         self.recovered = counter("recovered_runs", "Runs taken from dead workers.")
         self.expired = counter("expired_runs", "Finished runs deleted after their retention period.")

@@ -101,7 +101,7 @@ class Replay(Scheduler):
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
         self._calls = 0
-        self._time = self._began = run.continued_at or run.created_at
+        self._time = self._began = max(run.continued_at or run.created_at, run.timeout_from or 0)
         self._timed_out = False
 
     @property

@@ -1,6 +1,6 @@
 """Everything that a worker does under one lease and one id.
 
-One watch per partition covers its due, expiry and held keys, which are adjacent. Journals and payloads lie outside it.
+One watch per partition covers its keys from `due` to `held`, which are adjacent. Journals and payloads lie outside it.
 
 Invariant: no run stays with a dead worker. A partition is swept when its watch opens, when the set of workers changes,
            and when an unregistered worker claims a run, as one that was paused beyond its lease may do.
@@ -18,19 +18,22 @@ from functools import partial
 from kvstore.client import Client, KVError, Unavailable
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import first, spawn
-from kvstore.runs import control, keys
-from kvstore.runs.records import Run, WorkerInfo, encode, try_decode
+from kvstore.runs import control, keys, transitions
+from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
 from kvstore.workflows.client import Ending
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.dispatch import Dispatcher, takeover_delay
 from kvstore.workflows.dispatch_head import Due, Head
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.payload import PLAIN, Payloads
+from kvstore.workflows.worker_gates import Gatekeeper
+from kvstore.workflows.worker_policies import Policies
 from kvstore.workflows.worker_recovery import delete_orphan
 from kvstore.workflows.worker_runner import Catalog, Runner
 from kvstore.workflows.worker_tasks import Retrier, now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes
+REVIEWS_MAX = 32  # at a time, and as many promotions
 LEAVE_SECONDS = 2.0  # for each phase of leaving; if one fails, the lease's expiry has the same effect
 
 
@@ -53,14 +56,30 @@ class Membership:
         self._retrier = retrier
         self._started_at = now_ms(kv)
         self._lease = kv.lease(settings.lease_ttl)
+        self._policies = Policies(kv, self.id, retrier)
+        gates = Gatekeeper(kv, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog)
         self._runner = Runner(
-            kv, self.id, self._lease, settings.catalog, executor, retrier, settings.metrics, settings.payloads
+            kv,
+            self.id,
+            self._lease,
+            settings.catalog,
+            executor,
+            retrier,
+            settings.metrics,
+            settings.payloads,
+            gates=gates,
         )
-        self._runs = Dispatcher(kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency)
+        self._runs: Dispatcher = Dispatcher(
+            kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency
+        )
         deletions = max(DELETIONS_MIN, settings.concurrency // 2)
-        self._expiries = Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions)
+        self._chores = {  # which any worker can do, by their range
+            keys.expiry_prefix: Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions),
+            keys.future_prefix: Dispatcher(kv, retrier, "wake a run with a priority", self._promote, REVIEWS_MAX),
+            keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, REVIEWS_MAX),
+        }
         self._heads = [self._make_heads(partition) for partition in range(keys.PARTITIONS)]
-        self._peers: dict[str, list[str]] = {}  # the workflows of each registered worker
+        self._peers: dict[str, WorkerInfo] = {}
         self._tasks: list[asyncio.Task[object]] = []
         self._endings: list[asyncio.Task[object]] = []
 
@@ -75,7 +94,10 @@ class Membership:
         self._start("watch the workers", partial(follow, self._kv, self._peers_changed, prefix=keys.WORKERS))
         self._tasks.append(spawn(self._lease.wait_lost()))
         self._endings = list(self._tasks)
+        self._tasks.append(spawn(self._policies.serve()))
         for partition, heads in enumerate(self._heads):
+            for head in heads.values():
+                head.set_delay(0)  # its dispatcher learns that it has not been read yet
             self._start("watch for runs", partial(self._watch, partition))
             self._tasks.append(spawn(self._runner.recovery.serve(partition)))
             self._tasks += [spawn(head.keep_filled(self._kv, self._retrier)) for head in heads.values()]
@@ -87,6 +109,8 @@ class Membership:
         versions = self._settings.catalog.get(run.name)
         if not versions or (run.version is not None and run.version not in versions) or self._lease.lost:
             return None
+        if versions[max(versions) if run.version is None else run.version].flow is not None:
+            return None  # it must pass its gate
         created: asyncio.Future[None] = self.loop.create_future()
         if (task := self._runs.offer(run.id, partial(self._runner.start, run, arguments, created))) is None:
             return None
@@ -116,9 +140,10 @@ class Membership:
     async def leave(self, *, release: bool) -> None:
         """Abandon all executions. Runs that are not released here count as crashed when they are recovered."""
         self._settings.metrics.slots.set(0)
-        self._runs.stop()
-        self._expiries.stop()
-        tasks = [*self._tasks, *self._runs.tasks, *self._expiries.tasks]
+        tasks: list[asyncio.Task[object]] = list(self._tasks)
+        for dispatcher in (self._runs, *self._chores.values()):
+            dispatcher.stop()
+            tasks += dispatcher.tasks
         for task in tasks:
             task.cancel()
         try:
@@ -131,7 +156,12 @@ class Membership:
             await self._revoke()
 
     async def _register(self, names: list[str]) -> None:
-        info = WorkerInfo(names, self._started_at, self._settings.concurrency)
+        limits: dict[str, dict[int, Limit]] = {}
+        for name in names:
+            for version, workflow in self._settings.catalog[name].items():
+                if workflow.flow is not None:
+                    limits.setdefault(name, {})[version] = workflow.flow.limit
+        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits)
         await self._kv.put(keys.worker_key(self.id), encode(info), lease=self._lease)
 
     async def _revoke(self) -> None:
@@ -141,29 +171,36 @@ class Membership:
     def _start(self, action: str, work: Callable[[], Awaitable[object]]) -> None:
         self._tasks.append(spawn(self._retrier.until_done(action, work)))
 
-    def _due_prefixes(self, partition: int, name: str) -> list[bytes]:
-        return [keys.due_prefix(partition, name, version) for version in (None, *self._settings.catalog[name])]
+    def _due_prefixes(self, partition: int, name: str) -> dict[bytes, bool]:
+        """With whether each is ranked."""
+        versions = (None, *self._settings.catalog[name])
+        return {
+            keys.due_prefix(partition, name, one, ranked=ranked): ranked for one in versions for ranked in (False, True)
+        }
 
     def _make_heads(self, partition: int) -> dict[bytes, Head]:
-        expiry = keys.expiry_prefix(partition)
-        due = [prefix for name in self._settings.catalog for prefix in self._due_prefixes(partition, name)]
-        return {expiry: Head(expiry, self._expiries.changed)} | {one: Head(one, self._runs.changed) for one in due}
+        heads = {area(partition): Head(area(partition), chore.changed) for area, chore in self._chores.items()}
+        for name in self._settings.catalog:
+            for prefix, ranked in self._due_prefixes(partition, name).items():
+                heads[prefix] = Head(prefix, self._runs.changed, ranked=ranked)
+        return heads
 
     def _peers_changed(self, records: Records) -> bool:
         """Returns True once this worker's own registration is gone."""
         self._peers = {}
         for key, event in records.items():
             if worker := keys.unescape(key.removeprefix(keys.WORKERS)):
-                info = try_decode(WorkerInfo, event.value or b"")
-                self._peers[worker] = info.workflows if info else []
+                self._peers[worker] = try_decode(WorkerInfo, event.value or b"") or WorkerInfo([])
         if self.id not in self._peers:
             return True
+        self._policies.peers_changed(self._peers)
         everyone = sorted(self._peers)
         for partition, heads in enumerate(self._heads):
             self._runner.recovery.request(partition)
-            heads[keys.expiry_prefix(partition)].set_delay(takeover_delay(everyone, self.id, partition))
+            for area in self._chores:
+                heads[area(partition)].set_delay(takeover_delay(everyone, self.id, partition))
         for name in self._settings.catalog:
-            serving = [worker for worker in everyone if worker == self.id or name in self._peers[worker]]
+            serving = [worker for worker in everyone if worker == self.id or name in self._peers[worker].workflows]
             for partition, heads in enumerate(self._heads):
                 for prefix in self._due_prefixes(partition, name):
                     heads[prefix].set_delay(takeover_delay(serving, self.id, partition))
@@ -173,8 +210,7 @@ class Membership:
         heads, runner = self._heads[partition], self._runner
         async with self._kv.watch(start=min(heads), end=keys.prefix_end(keys.held_prefix(partition))) as events:
             # Anything may have happened since an earlier watch failed.
-            for stale in heads.values():
-                stale.reset()
+            await self._reset_heads(partition)
             runner.recovery.request(partition)
             runner.notify_all(partition)
             async for event in events:
@@ -185,6 +221,19 @@ class Membership:
                         runner.held(held[1], event.version)
                     elif held[0] not in self._peers:
                         runner.recovery.request(partition)
+
+    async def _reset_heads(self, partition: int) -> None:
+        """Where priorities are not in use, one read covers all the ranked ranges."""
+        page = await self._kv.scan_page(prefix=keys.ranked_prefix(partition), limit=1, keys_only=True)
+        for head in self._heads[partition].values():
+            if head.ranked and not page.items and page.cursor is None:
+                head.set_empty()
+            else:
+                head.reset()
+
+    async def _promote(self, due: Due) -> None:
+        if (await self._kv.txn(*transitions.promote(transitions.Stored.of(due.value), now_ms(self._kv)))).failed == 0:
+            await delete_orphan(self._kv, due.run_id, due.key)
 
     async def _expire(self, due: Due) -> None:
         now = max(due.time, now_ms(self._kv))  # the clock may have stepped back since the key became due

@@ -27,6 +27,7 @@ from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.payload import PLAIN, Payloads
+from kvstore.workflows.worker_gates import Gatekeeper
 from kvstore.workflows.worker_recovery import Recovery, delete_orphan
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
 
@@ -46,7 +47,10 @@ class Runner:
         retrier: Retrier,
         metrics: WorkerMetrics,
         payloads: Payloads = PLAIN,
+        *,
+        gates: Gatekeeper,
     ) -> None:
+        self._gates = gates
         self._payloads = payloads
         self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
         self._kv = kv
@@ -83,8 +87,11 @@ class Runner:
     async def handle(self, due: Due) -> None:
         stored, keys = transitions.Stored.of(due.value), RunKeys(due.run_id)
         old = stored.run
-        if old.id != due.run_id or keys.due(old.name, old.version, due.time) != due.key:
+        if old.id != due.run_id or transitions.due_key(keys, old, due.time) != due.key:
             raise UnreadableRecord("its due key holds the record of another run")
+        versions = self._catalog[old.name]
+        if await self._gates.intercept(versions[max(versions) if old.version is None else old.version], stored, due):
+            return
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
         with self._claiming(run) as claim:
             read = Scan(0, keys.prefix, prefix_end(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
@@ -95,7 +102,7 @@ class Runner:
                 if done.results[0] is None:
                     await delete_orphan(self._kv, run.id, due.key)
             elif not self._draining:
-                self._metrics.claim_delay.observe(max(0, self._kv.time() - due.time / 1000))
+                self._metrics.claim_delay.observe(max(0, self._kv.time() - max(due.time, old.updated_at) / 1000))
                 page = done.results[-1]
                 await self._execute(claim, page.items if isinstance(page, Page) and page.cursor is None else None)
 

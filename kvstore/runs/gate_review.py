@@ -1,0 +1,130 @@
+"""Plans the review of a gate: which waiters pass, and when to look again. These functions perform no I/O.
+
+Invariant: only a review adds slots and reservations, and it requires and rewrites the gate's state, which it read
+           before anything else. What it counted can therefore only have decreased when it commits.
+Invariant: a start counts from its reservation until one period after a review saw its claim. However long a claim is
+           delayed, no period contains more claims than the limit allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.operations import Compare, Delete, Item, Put, TxnOperation
+from kvstore.runs.gates import USED, Gate, GateState
+from kvstore.runs.records import Limit, Run, encode, try_decode
+from kvstore.runs.transitions import Plan, Stored, move, with_status
+
+WAITERS_MAX = 32  # like the next one, per review
+USED_STARTS_MAX = 200
+RESERVATIONS_MAX = 500
+HISTORY_MAX = 200  # entries of GateState.starts
+
+
+class Contents(NamedTuple):
+    """A gate as it was read."""
+
+    state: Item | None
+    slots: list[Item]  # all of them, or at least as many as any limit allows
+    starts: list[Item]
+    waiters: list[Item]  # the first ones
+    more: bool  # waiters may follow
+
+
+class Review:
+    """Condition 0 of `plan` is the gate's state, and condition N the record of `passed[N - 1]`.
+
+    With `backlog`, runs that pass keep their time of arrival, so that they do not queue behind later runs for a worker.
+    """
+
+    def __init__(self, gate: Gate, contents: Contents, limits: Mapping[int, Limit], now: int, backlog: bool) -> None:
+        self.passed: list[tuple[Item, Run]] = []
+        self._gate = gate
+        self._contents = contents
+        self._limits = limits
+        self._now = now
+        self._backlog = backlog
+        self._old = old = (contents.state and try_decode(GateState, contents.state.value)) or GateState()
+        self._period = max((limit.period for limit in limits.values()), default=0) or old.period
+        self._used = [item.key for item in contents.starts if item.value == USED][:USED_STARTS_MAX]
+        self._reserved = len(contents.starts) - len(self._used)
+        self._slots = len(contents.slots)
+        self._starts = [entry for entry in old.starts if entry[0] + self._period > now]
+        if self._used and self._period:
+            self._starts = _compacted(sorted([*self._starts, (now + 1, len(self._used))]))  # `now` is rounded down
+        self._timer = self._starts[-1][0] + self._period if self._starts else None  # to delete the state
+
+    def plan(self, reminders: Sequence[bytes]) -> Plan:
+        """`reminders` were written before the gate was read."""
+        gate, state = self._gate, self._contents.state
+        plan = Plan([Compare(gate.state, "mod_revision", "==", state.mod_revision if state else 0)], [])
+        unfinished = self._admit(plan) or len(self._used) == USED_STARTS_MAX
+        new = GateState(self._starts, self._period, self._now if unfinished else self._timer)
+        writes: dict[bytes, bytes | None] = dict.fromkeys([*reminders, *self._used])
+        if not (self._slots or self._reserved or new.starts or unfinished):
+            writes |= {gate.state: None} if state else {}
+        elif self.passed or self._used or new != self._old:
+            writes[gate.state] = encode(new)
+        if self._old.timer not in (None, new.timer):
+            writes[gate.reminder(self._old.timer or 0, b"timer")] = None
+        if new.timer is not None:
+            timer = gate.reminder(new.timer, b"timer")
+            if new.timer != self._old.timer or timer in writes:
+                writes[timer] = b""
+        plan.then.extend(Delete(0, key) if value is None else Put(0, key, value) for key, value in writes.items())
+        return plan
+
+    def _admit(self, plan: Plan) -> bool:
+        """Let waiters pass in order, up to the first that must wait. Returns whether unread ones may pass too."""
+        waiters = self._contents.waiters[:WAITERS_MAX]
+        for index, item in enumerate(waiters):
+            run = try_decode(Run, item.value)
+            if run is None or run.ticket is None:  # damaged: it must not block the others
+                plan.then.append(Delete(0, item.key))
+                continue
+            limit = self._limits.get(run.ticket.version)
+            if limit is not None and not self._allows(limit):
+                return False
+            plan.conditions.append(Stored(run, item.value).unchanged())
+            plan.then.extend(self._let_pass(run, limit, self._now - len(waiters) + 1 + index))
+            self.passed.append((item, run))
+        return self._contents.more or len(waiters) < len(self._contents.waiters)
+
+    def _allows(self, limit: Limit) -> bool:
+        if limit.concurrency and self._slots >= limit.concurrency:
+            return False
+        if not limit.starts:
+            return True
+        recent = [entry for entry in self._starts if entry[0] + limit.period > self._now]
+        if self._reserved + sum(count for _, count in recent) >= limit.starts:
+            self._timer = recent[0][0] + limit.period if recent else self._timer
+            return False
+        return self._reserved < RESERVATIONS_MAX
+
+    def _let_pass(self, run: Run, limit: Limit | None, due_at: int) -> list[TxnOperation]:
+        """Without a limit the run gets no slot, so a worker that does declare one sends it back."""
+        assert run.ticket is not None
+        ticket = None
+        if limit is not None:
+            ticket = replace(run.ticket, state="reserved" if limit.starts else "held")
+            self._slots += 1
+            self._reserved += bool(limit.starts)
+        if self._backlog or limit is None:
+            due_at = min(run.ticket.arrived_at, self._now)
+        new = with_status(run, "pending", self._now, due_at=due_at, ticket=ticket)
+        if run.ticket.fresh:  # the workflow's timeout does not count the wait
+            new = replace(new, timeout_from=self._now)
+        elif run.retried_at is not None:
+            new = replace(new, retried_at=self._now)
+        return move(run, new)
+
+
+def _compacted(starts: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Merges the two closest entries into the later one, which errs on the side of the limit."""
+    if len(starts) > HISTORY_MAX:
+        at = min(range(1, len(starts)), key=lambda at: starts[at][0] - starts[at - 1][0])
+        starts[at - 1 : at + 1] = [(starts[at][0], starts[at - 1][1] + starts[at][1])]
+    return starts

@@ -1,0 +1,87 @@
+"""The concurrency and rate limits that a workflow declares."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+
+from kvstore.runs.limits import CONCURRENCY_LIMIT_MAX, DELAY_SECONDS_MAX, RATE_LIMIT_STARTS_MAX
+from kvstore.runs.records import Limit
+
+RateLimit = tuple[int, float | timedelta]
+LimitKey = Callable[..., object]
+
+
+class Flow:
+    """Raises TypeError or ValueError for unusable options."""
+
+    def __init__(
+        self, function: Callable[..., Any], concurrency: int | None, rate_limit: RateLimit | None, key: LimitKey | None
+    ) -> None:
+        if concurrency is None and rate_limit is None:
+            raise ValueError("limit_key has no effect without concurrency or rate_limit")
+        slots = 0 if concurrency is None else _count(concurrency, "concurrency", CONCURRENCY_LIMIT_MAX)
+        self.limit = Limit(slots) if rate_limit is None else Limit(slots, *_rate(rate_limit))
+        kinds = [kind for kind, value in (("concurrency", concurrency), ("rate", rate_limit)) if value]
+        self.description = " or ".join(kinds) + " limit"
+        self.key = key
+        self._signature = inspect.signature(function)
+        if key is not None:
+            _check_key(key, self._signature)
+
+    def gate(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """The gate of a run with these arguments. Raises whatever `limit_key` raises."""
+        assert self.key is not None
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return digest(self.key(*bound.args, **bound.kwargs))
+
+
+def digest(key: object) -> str:
+    """The same in every process. The key itself is not stored, since a codec may protect the arguments."""
+    try:
+        plain = msgspec.to_builtins(key, order="deterministic")
+        text = str(plain).encode() if isinstance(plain, str | int) else b"\xff" + msgspec.json.encode(plain)
+    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+        raise TypeError(f"limit_key must return plain data, such as a string, a number or a tuple: {error}") from None
+    return hashlib.sha256(text).hexdigest()[:32]
+
+
+def _count(value: int, what: str, most: int) -> int:
+    if type(value) is not int or not 1 <= value <= most:
+        raise ValueError(f"{what} must be an integer from 1 to {most}, not {value!r:.60}")
+    return value
+
+
+def _rate(rate_limit: RateLimit) -> tuple[int, int]:
+    if not isinstance(rate_limit, tuple | list) or len(rate_limit) != 2:
+        raise TypeError(f"rate_limit must be a pair (starts, seconds), not {rate_limit!r:.60}")
+    starts, period = rate_limit
+    seconds = period.total_seconds() if isinstance(period, timedelta) else period
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= DELAY_SECONDS_MAX:
+        raise ValueError(f"the period of rate_limit must be above 0 seconds and at most ten years, not {period!r:.60}")
+    return _count(starts, "the starts of rate_limit", RATE_LIMIT_STARTS_MAX), math.ceil(seconds * 1000)
+
+
+def _check_key(key: LimitKey, signature: inspect.Signature) -> None:
+    if not callable(key) or inspect.iscoroutinefunction(key):
+        raise TypeError(f"limit_key must be a plain function of the workflow's arguments, not {key!r:.60}")
+    try:
+        accepted = inspect.signature(key)
+    except ValueError:  # some built-in functions have none
+        return
+    parameters = signature.parameters.values()
+    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
+        return
+    keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
+    try:
+        accepted.bind(*[None] * (len(parameters) - len(keywords)), **keywords)
+    except TypeError as error:
+        names = ", ".join(signature.parameters)
+        raise TypeError(f"limit_key must accept all the workflow's arguments ({names}): {error}") from None
