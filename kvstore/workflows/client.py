@@ -119,7 +119,7 @@ class Workflows(Recipe[C]):
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
         found = envelope.join(found, run.result_notes)
-        if type is None and (workflow := self._started.get((run.name, run.version))):
+        if type is None and (workflow := self._definition(run)):
             return workflow.signature.decode_result(found, self._payloads)
         return self._payloads.decode(found, Any if type is None else type, f"the result of run {id!r}")
 
@@ -211,6 +211,16 @@ class Workflows(Recipe[C]):
     def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
         """How an execution in this process finishes the run, if there is one."""
         return None
+
+    def _definition(self, run: Run) -> Workflow[..., Any] | None:
+        """The workflow as this object started it. A run that has continued as new may have moved to a later version."""
+        workflow = self._started.get((run.name, run.version))
+        if workflow is None and run.generation:
+            earlier = (
+                one for one in self._started.values() if one.name == run.name and one.version < (run.version or 0)
+            )
+            return max(earlier, key=lambda one: one.version, default=None)
+        return workflow
 
     def _prepare(
         self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None, options: StartOptions

@@ -67,7 +67,8 @@ async def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
 
     The run keeps its id, tags, unread signals and published values. The call ends the code like a `return`: `finally`
     blocks run, other branches and their children are cancelled, and compensations are dropped. It raises a
-    BaseException to do so, or Cancelled if the code has already seen a cancellation or timeout.
+    BaseException to do so, which must reach the workflow function: await a task that calls this. It raises Cancelled
+    instead if the code has already seen a cancellation or timeout.
     """
     replay = running("continue_as_new()")
     if replay.interrupted:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from jepsen import simulate
 from kvstore.client import Put, Timeout, TooLarge, Unavailable
 from kvstore.runs import control, generations, queries
-from kvstore.runs.keys import RunKeys
+from kvstore.runs.keys import ROOT, RunKeys
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, PAYLOAD_BYTES_MAX
 from kvstore.runs.records import Entry, encode
 from kvstore.workflows import (
@@ -36,6 +37,11 @@ async def gather_signals(values: list[int]) -> list[int]:
     if (value := await wait_signal("value", type=int)) < 0:
         return values
     await continue_as_new([*values, value])
+
+
+@dataclass
+class Note:
+    text: str
 
 
 @workflow
@@ -294,3 +300,33 @@ def test_a_perpetual_run_survives_faults_of_nodes_and_workers():
             await cluster.kill(worker)
 
     simulate(main, seeds=2)
+
+
+@simulated
+async def test_values_keep_their_codec_and_type_across_generations_and_versions(cluster, kv, _):
+    class Inverting:
+        def encode(self, data):
+            return bytes(byte ^ 0xFF for byte in data)
+
+        decode = encode
+
+    @step
+    def report(note: Note) -> None:
+        publish("step", note)
+
+    @workflow(name="notes")
+    async def first(note: Note) -> Note:
+        await publish("workflow", note)
+        await continue_as_new(Note("secret 2"))
+
+    @workflow(name="notes", version=2)
+    async def second(note: Note) -> Note:
+        await report(note)
+        return note
+
+    runs = Workflows(kv, codec=Inverting())
+    async with Worker(kv, [first, second], codec=Inverting()):
+        assert await runs.result(await runs.start(first, Note("secret 1"), id="a")) == Note("secret 2")
+    values = [await runs.published("a", name, type=Note) for name in ("workflow", "step")]
+    assert values == [Note("secret 1"), Note("secret 2")]
+    assert not [item.key async for item in kv.scan(prefix=ROOT) if b"secret" in item.value]
