@@ -360,7 +360,7 @@ def _awaited(hint: Any) -> Any:
     """The hint of the value that is stored. A plain step may return an awaitable."""
     if hints.class_of(hint) in (abc.Awaitable, abc.Coroutine, asyncio.Future, asyncio.Task):
         return (Any, *typing.get_args(hint))[-1]
-    return Any if hint in _NO_RESULT else hint
+    return Any if hint in _NO_RESULT or isinstance(hint, list | tuple) else hint  # `-> [int]` is only a remark
 
 
 class _Call(msgspec.Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import inspect
 import sys
@@ -74,6 +75,8 @@ def bare(hint: Any) -> Any:
             hint = get_args(hint)[0]
         elif isinstance(hint, typing.NewType):
             hint = hint.__supertype__
+        elif hint is typing.LiteralString:
+            hint = str
         elif isinstance(hint, TypeVar):
             hint = hint.__bound__ or Any
         elif type(hint).__name__ == "TypeAliasType":
@@ -146,7 +149,9 @@ def _shape(root: Any) -> Shape:
         seen.append(hint)
         kind = class_of(hint)
         records += [kind] * is_record(kind)
-        if is_model(kind):  # pydantic has checked its fields
+        if is_record(kind) and (reason := _cannot_be_built(kind)):
+            problem = reason
+        elif is_model(kind):  # pydantic has checked its fields
             native = False
         elif has_fields(kind):
             pending += fields(hint).values()
@@ -155,7 +160,7 @@ def _shape(root: Any) -> Shape:
             pending += get_args(hint)
         elif kind in _NEVER_STORED or not (isinstance(kind, type) or _accepted(hint)):
             problem = f"{inspect.formatannotation(hint)} cannot be stored"
-        elif not _is_custom(kind):
+        elif not needs_converter(kind):
             pending += get_args(hint) if isinstance(kind, type) else ()
         elif _describes_plain_values(kind):
             native &= not get_args(hint) or kind not in (abc.Iterable, abc.Reversible)
@@ -168,6 +173,15 @@ def _shape(root: Any) -> Shape:
 _cached_shape = functools.lru_cache(1024)(_shape)
 
 
+def _cannot_be_built(kind: Any) -> str:
+    if (kind.__module__, kind.__name__) == ("pydantic.main", "BaseModel"):
+        return "BaseModel has no fields: name the model, or a union of models"
+    declared = getattr(kind, "__dataclass_fields__", {}).values()
+    if not is_model(kind) and any(isinstance(one.type, dataclasses.InitVar) for one in declared):
+        return f"{kind.__name__} has an InitVar, which is not stored"
+    return ""
+
+
 def _accepted(hint: Any) -> bool:
     try:
         msgspec.msgpack.Decoder(hint)
@@ -176,8 +190,11 @@ def _accepted(hint: Any) -> bool:
     return True
 
 
-def _is_custom(kind: Any) -> bool:
-    return isinstance(kind, type) and isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType)
+@functools.lru_cache(1024)
+def needs_converter(kind: Any) -> bool:
+    if not isinstance(kind, type) or has_fields(kind) or issubclass(kind, enum.Enum):
+        return False
+    return isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType)
 
 
 def _describes_plain_values(kind: type) -> bool:

@@ -40,7 +40,8 @@ class Reader(NamedTuple):
         shape = hints.shape(hint)
         if shape.native:
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
-        hint = hints.bare(hint)
+        if (bare := hints.bare(hint)) is not hint:
+            return self.read(node, bare)
         kind, value = hints.class_of(hint), unwrap(node)
         if hints.is_union(hint):
             return self._choose(node, get_args(hint))
@@ -102,21 +103,22 @@ class Reader(NamedTuple):
         kind, value, inner = hints.class_of(hint), unwrap(node), self._replace(in_model=True)
         sent = isinstance(node, Noted) and kind.__name__ in node.note.classes
         if getattr(kind, "__pydantic_root_model__", False):
-            with suppress(msgspec.ValidationError, TypeError, ValueError):
+            with suppress(Exception):
                 if sent:
                     return kind.model_construct(inner.read(value, hints.fields(hint)["root"]))
             return _validate(_strip(node), hint)
         _check_subclass(node, (kind,))
-        # Validators may be what sets private attributes.
-        if sent and not getattr(kind, "__private_attributes__", None):
-            with suppress(msgspec.ValidationError, TypeError, ValueError):
+        # Only validation sets private attributes and replaces enums by their values. It also reads unusual fields.
+        config = getattr(kind, "model_config", {})
+        if sent and not getattr(kind, "__private_attributes__", None) and not config.get("use_enum_values"):
+            with suppress(Exception):
                 found = inner._read_fields(value, hint)
                 if dataclasses.is_dataclass(kind):
                     if len(found) == len(hints.field_names(kind)):
                         return _assemble(kind, found, hooks=False)
                 elif all(name in found or not field.is_required() for name, field in kind.model_fields.items()):
                     extra = {key: _strip(one) for key, one in value.items() if key not in found}
-                    extra = extra if kind.model_config.get("extra") == "allow" else {}
+                    extra = extra if config.get("extra") == "allow" else {}
                     return kind.model_construct({*found, *extra} - {*node.note.unset}, **found, **extra)
         return _validate(_strip(node), hint)
 

@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
-from kvstore.workflows.payload_hints import Converter, field_names, is_model, is_record, stored_names
+from kvstore.workflows.payload_hints import Converter, field_names, is_model, is_record, needs_converter, stored_names
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
@@ -51,6 +51,9 @@ class Writer:
             self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
         if kind in _LEAVES or isinstance(value, UUID):
             return value
+        if self._converter is not None and needs_converter(kind) and self._converter.handles(kind):
+            self._count = place
+            return self._visit(self._converter.encode(value))
         if isinstance(value, dict):
             items = {self._visit(key): self._visit(one) for key, one in value.items()}
             if len(items) != len(value):
@@ -71,8 +74,6 @@ class Writer:
             return _fields(value)
         if kind is msgspec.Raw:
             return msgspec.msgpack.decode(value)
-        if self._converter is not None and self._converter.handles(kind):
-            return self._converter.encode(value)
         if self._models:
             if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
                 return value.get_secret_value()
@@ -86,18 +87,27 @@ class Writer:
         given = getattr(model, "model_fields_set", field_names(kind))
         unset = tuple(name for name in field_names(kind) if name not in given)
         self._notes.setdefault(place, Note(_names(kind), unset))
-        self._count = place
         self._models += 1
-        try:
-            if getattr(kind, "__pydantic_root_model__", False):
-                return self._visit(model.root)
-            return self._visit(_fields(model) | (getattr(model, "__pydantic_extra__", None) or {}))
-        except (TypeError, ValueError):  # a field has a type that only the model's own serializer knows
-            self._notes = {at: note for at, note in self._notes.items() if at < place}
+        if getattr(kind, "__pydantic_root_model__", False):
             self._count = place
-            return self._visit(kind.__pydantic_serializer__.to_python(model, mode="json", round_trip=True))
-        finally:
-            self._models -= 1
+            stored = self._field(model, None, model.root)
+        else:
+            values = _fields(model) | (getattr(model, "__pydantic_extra__", None) or {})
+            stored = {self._visit(name): self._field(model, name, value) for name, value in values.items()}
+        self._models -= 1
+        return stored
+
+    def _field(self, model: Any, name: str | None, value: Any) -> Any:
+        place, noted, models = self._count, len(self._notes), self._models
+        try:
+            return self._visit(value)
+        except (TypeError, ValueError):  # it has a type that only the model's own serializer knows
+            while len(self._notes) > noted:
+                self._notes.popitem()
+            self._count, self._models = place, models
+            options = {"mode": "json", "by_alias": False, "round_trip": True, "include": name and {name}}
+            dumped = model.__pydantic_serializer__.to_python(model, **options)
+            return self._visit(dumped[name] if name else dumped)
 
 
 @functools.lru_cache(1024)
