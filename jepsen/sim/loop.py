@@ -136,6 +136,7 @@ class _TimerHandle(asyncio.TimerHandle):
 class VirtualLoop(asyncio.BaseEventLoop):
     """A loop without sockets, threads or debug mode. Executor jobs run inline."""
 
+    simulated = True  # workers then start no watchdog, and measure no real time
     get_debug = staticmethod(bool)  # returns False; called by every future and task
 
     _ready: deque[Any]  # of the base class: handles

@@ -16,6 +16,7 @@ Invariant: oversized and malformed operations are rejected here, so that they ca
 from __future__ import annotations
 
 import asyncio
+import copy
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import datetime
@@ -152,6 +153,14 @@ class Client:
         self._runtime: Runtime | None = None
         self._submitter: Submitter | None = None
         self._renewer: Renewer | None = None
+
+    def _sibling(self) -> Client | None:
+        """An unopened client with the same settings, for another event loop. A custom connector cannot be shared."""
+        if self._connector is not None:
+            return None
+        sibling = copy.copy(self)
+        sibling._rng = sibling._runtime = sibling._submitter = sibling._renewer = None
+        return sibling
 
     # -- lifecycle
     async def open(self) -> Self:

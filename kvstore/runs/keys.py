@@ -1,5 +1,6 @@
 """The keys of workflow runs. PP is a partition, and TIME has 14 digits.
 
+workflows/PP/run/{ID}/heartbeat/POS Heartbeat, until the step completes
 workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
 workflows/PP/run/{ID}/input         payload: the list of arguments
 workflows/PP/run/{ID}/journal/POS   Entry
@@ -143,6 +144,7 @@ class RunKeys:
         self._id = escape(run_id)
         self.partition = zlib.crc32(self._id) % PARTITIONS
         self.prefix = prefix = b"%s%02d/run/{%s}/" % (ROOT, self.partition, self._id)
+        self.heartbeats = prefix + b"heartbeat/"
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
         self.children = self.inbox + b"child/"
@@ -160,6 +162,9 @@ class RunKeys:
 
     def entry(self, position: str) -> bytes:
         return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)
+
+    def heartbeat(self, position: str) -> bytes:
+        return self.heartbeats + escape(position, "journal position", POSITION_BYTES_MAX)
 
     def signal(self, signal_id: str) -> bytes:
         return self.inbox + b"signal/" + escape(signal_id, "signal id")

@@ -143,6 +143,11 @@ class Published(Record, frozen=True):
     stamp: tuple[int, int, int]  # the run's generation and retries, and the order of the last outcome before it
 
 
+class Heartbeat(Record, frozen=True):
+    call: str  # the step's idempotency key, since another call may get its position after a retry
+    details: bytes  # a payload
+
+
 class Owner(Record, frozen=True):
     """Unique to one claim of one run."""
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import inspect
 import math
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -17,11 +15,15 @@ from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
 from kvstore.workflows import failures, logs, step_clients, tracing
-from kvstore.workflows.context import CURRENT, RunContext, digest
+from kvstore.workflows.children import Unforked
+from kvstore.workflows.context import CURRENT, Progress, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
+from kvstore.workflows.heartbeats import AttemptProgress
+from kvstore.workflows.interrupts import is_ctrl_c
 from kvstore.workflows.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.replay import Call
+from kvstore.workflows.supervisor import Supervisor
 from kvstore.workflows.variables import within
 
 E = TypeVar("E", Entry, Entry | None)
@@ -40,8 +42,15 @@ class _CancelArrived(Exception):
     """Aborts a transaction, so that the execution reads its inbox first."""
 
 
+class _Withdrawn(Exception):
+    """The step has seen that it is cancelled, so its outcome may be partial."""
+
+
 class Attempt:
-    def __init__(self, journal: Journal, call: Call) -> None:
+    """`stopping` returns whether the run wants its steps to end. Other threads call it."""
+
+    def __init__(self, journal: Journal, call: Call, supervisor: Supervisor, stopping: Callable[[], bool]) -> None:
+        self._supervisor = supervisor
         self._journal = journal
         self._invocation: Invocation = call.request
         self._step = self._invocation.step
@@ -53,12 +62,15 @@ class Attempt:
         if last is not None:
             self._entry = replace(self._entry, error=last.error)
         run = journal.run
+        key = digest(run, call.position, call.name)
+        self._progress = AttemptProgress(journal, call.position, key, lambda: stopping() or call.future.done())
         self._context = RunContext(
             run.id,
             run.name,
-            digest(run, call.position, call.name),
+            key,
             number,
             step=call.name,
+            progress=Progress() if self._step.transactional else self._progress,
             _kv=lambda: step_clients.for_step(journal.kv),
             _payloads=journal.payloads,
             _publish=self._publish,
@@ -67,8 +79,9 @@ class Attempt:
         self._span: Any = None
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
-    async def run(self, executor: Executor | None) -> Entry:
-        return await within(self._variables, self._traced(self._run(executor)))
+    async def run(self) -> Entry | None:
+        """None means that the attempt does not count."""
+        return await within(self._variables, self._traced(self._run()))
 
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
@@ -91,12 +104,15 @@ class Attempt:
         if (awaited := self._awaited) is not None and not awaited.done():
             self._journal.publications.offer(name, value)
 
-    async def _run(self, executor: Executor | None) -> Entry:
+    async def _run(self) -> Entry | None:
         try:
-            return await self._invoke(self._step.timeout, executor)
+            return await self._invoke(self._step.timeout)
         except (Lost, CodecError):
             raise
+        except _Withdrawn:
+            return None
         except Exception as error:
+            await self._progress.save()
             return self._failed(error)
 
     async def _commit(self) -> Entry | None:
@@ -131,7 +147,7 @@ class Attempt:
         if cancel is not None and journal.cancel is None:
             raise _CancelArrived
         limit = (self._step.timeout or TRANSACTION_SECONDS) + READ_SLACK_SECONDS
-        entry = journal.ordered(await self._invoke(limit, None, txn))
+        entry = journal.ordered(await self._invoke(limit, txn))
         txn.put(keys.entry(entry.position), encode(entry))
         txn.put(keys.owner, journal.owner)
         return entry
@@ -146,37 +162,48 @@ class Attempt:
         await asyncio.sleep(journal.kv.random.uniform(0.1, 0.5))
         return None
 
-    async def _invoke(self, limit: float | None, executor: Executor | None, *first: Transaction) -> Entry:
+    async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
         step, args, kwargs = self._invocation.copy()
 
         def call() -> Any:
             self._journal.check_lease()  # another worker may have completed this step
-            return step.function(*first, *args, **kwargs)
+            with Unforked():
+                return step.function(*first, *args, **kwargs)
 
-        previous, timeout = CURRENT.get(), None
+        previous, progress, timeout = CURRENT.get(), self._progress, None
         CURRENT.set(self._context)
         try:
-            thread = await _start_thread(executor, call) if step.threaded else None
+            # The wait for a thread does not count towards the timeouts.
+            thread = await self._supervisor.threads.start(step.name, call) if step.threaded else None
             async with asyncio.timeout(limit) as timeout:
-                result = call() if thread is None else await thread
-                if inspect.isawaitable(result):
-                    result = await result
-        except TimeoutError as error:
-            if limit and timeout and timeout.expired():
-                raise self._timed_out(limit) from error
-            raise
-        except (Exception, KeyboardInterrupt, GeneratorExit):
+                progress.begin(timeout, step.heartbeat_timeout)
+                with self._supervisor.watch(self._journal, step.name), Unforked():
+                    result = call() if thread is None else await thread
+                    if inspect.isawaitable(result):
+                        result = await result
+            if progress.told:
+                raise _Withdrawn
+        except Exception as error:
+            if timeout and timeout.expired() and (progress.told or isinstance(error, TimeoutError)):
+                raise self._timed_out(limit or 0) from error
+            if progress.told:
+                raise _Withdrawn from None
             raise
         except BaseException as error:
-            if (task := asyncio.current_task()) and task.cancelling():
+            if isinstance(error, GeneratorExit) or is_ctrl_c(error):
                 raise
-            raise RuntimeError(f"step {step.name!r} raised {error!r}") from error
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise (error if isinstance(error, asyncio.CancelledError) else asyncio.CancelledError()) from None
+            raise (_Withdrawn() if progress.told else RuntimeError(f"step {step.name!r} raised {error!r}")) from error
         finally:
+            progress.end()
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
 
     def _timed_out(self, limit: float) -> TimeoutError:
+        if self._progress.silent:
+            return TimeoutError(f"step {self._step.name!r} sent no heartbeat for {self._step.heartbeat_timeout:g} s")
         return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
 
     def _failed(self, error: Exception) -> Entry:
@@ -193,23 +220,3 @@ class Attempt:
         pause = min(step.backoff * 2 ** min(entry.attempts - 1, 64), max(step.backoff, BACKOFF_SECONDS_MAX))
         pause *= self._journal.kv.random.uniform(1, 1.25)
         return replace(entry, status="waiting", due_at=after(self._journal.now(), pause))
-
-
-async def _start_thread(executor: Executor | None, function: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Return once the function has a thread, so that the time in the queue does not count towards its timeout."""
-    loop, started = asyncio.get_running_loop(), asyncio.Event()
-
-    def work() -> Any:
-        loop.call_soon_threadsafe(started.set)
-        try:
-            return function()
-        except StopIteration as error:  # a future cannot carry it
-            raise RuntimeError("the step raised StopIteration") from error
-
-    future = loop.run_in_executor(executor, contextvars.copy_context().run, work)
-    try:
-        await started.wait()
-    except asyncio.CancelledError:
-        future.cancel()
-        raise
-    return future

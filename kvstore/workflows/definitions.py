@@ -194,6 +194,7 @@ class Step(_Definition, Generic[P, R]):
         retries: int = 3,
         backoff: Duration = 0.5,
         timeout: Duration | None = None,
+        heartbeat_timeout: Duration | None = None,
         no_retry: Errors = (),
         transactional: bool = False,
     ) -> None:
@@ -201,6 +202,9 @@ class Step(_Definition, Generic[P, R]):
         self.retries = _count(retries, "retries")
         self.backoff = _period(backoff, "backoff", zero=True)
         self.timeout = None if timeout is None else _period(timeout, "timeout")
+        self.heartbeat_timeout = None if heartbeat_timeout is None else _period(heartbeat_timeout, "heartbeat_timeout")
+        if transactional and heartbeat_timeout is not None:
+            raise ValueError("a transactional step cannot have a heartbeat_timeout: use timeout")
         self.no_retry = tuple(no_retry) if isinstance(no_retry, tuple | list) else (no_retry,)
         if not all(isinstance(one, type) and issubclass(one, Exception) for one in self.no_retry):
             raise TypeError(f"no_retry must be an exception class or a tuple of them, not {no_retry!r:.60}")
@@ -277,6 +281,7 @@ class StepOptions(TypedDict, total=False):
     retries: int
     backoff: Duration
     timeout: Duration | None
+    heartbeat_timeout: Duration | None
     no_retry: Errors
 
 
@@ -330,7 +335,8 @@ def step(function: Any = None, /, **options: Any) -> Any:
     """Define a step: a function whose outcome is journalled. A plain function runs in a thread.
 
     A failed attempt is repeated `retries` times (3), unless it raised one of `no_retry`. The pause starts at `backoff`
-    (0.5 s) and doubles. `timeout` limits each attempt. The workflow receives the last exception.
+    (0.5 s) and doubles. `timeout` limits each attempt, and `heartbeat_timeout` the time between its calls of
+    `current().heartbeat()`. The workflow receives the last exception.
 
     A `transactional` step runs on the event loop, and gets a Transaction as its first argument. Its writes commit with
     its journal entry, exactly once.

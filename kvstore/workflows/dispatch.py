@@ -32,6 +32,8 @@ class Dispatcher:
         self, kv: Client, retrier: Retrier, action: str, handle: Callable[[Due], Awaitable[None]], concurrency: int
     ) -> None:
         self.tasks: dict[asyncio.Task[None], None] = {}  # dicts keep the order deterministic
+        self.overloaded: Callable[[], bool] = lambda: False  # call `resume` when that ends
+        self._held_back = False
         self._heads: dict[Head, None] = {}  # those with entries
         self._loading: dict[Head, int] = {}  # with the time until which each is awaited
         self._kv = kv
@@ -47,7 +49,7 @@ class Dispatcher:
     @property
     def backlog(self) -> bool:
         """Whether new work would have to wait."""
-        if len(self.tasks) >= self._concurrency:
+        if not self._has_room():
             return True
         return bool(self._heads) and min(map(_ready_at, self._heads)) <= now_ms(self._kv)
 
@@ -71,6 +73,17 @@ class Dispatcher:
         self._concurrency = 0
         self._cancel_timer()
 
+    def resume(self) -> None:
+        if self._held_back:
+            self._held_back = False
+            self._schedule()
+
+    def _has_room(self) -> bool:
+        if self.overloaded():
+            self._held_back = True
+            return False
+        return len(self.tasks) < self._concurrency
+
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -84,7 +97,7 @@ class Dispatcher:
     def _dispatch(self) -> None:
         self._cancel_timer()
         now = now_ms(self._kv)
-        while self._heads and len(self.tasks) < self._concurrency:
+        while self._heads and self._has_room():
             head = min(self._heads, key=partial(_order, now))
             priority = head.entries[0].priority
             if (remaining := max(_ready_at(head), self._held_until(priority)) - now) > 0:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any
 
@@ -29,12 +29,16 @@ from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
 from kvstore.workflows.journal import Journal, Lost
+from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.replay import STEPS, Call, Outcome, Replay, label
 from kvstore.workflows.scheduler import CannotContinue
+from kvstore.workflows.supervisor import Supervisor
+from kvstore.workflows.watchdog import RunStuck
 
 PARALLEL_STEPS_MAX = 100
 RESIDENT_MS = 100  # a shorter wait does not suspend the run
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
+THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
 
 
 class Execution:
@@ -50,7 +54,7 @@ class Execution:
         run: Run,
         items: Sequence[Item] | None = None,
         *,
-        executor: Executor | None = None,
+        supervisor: Supervisor | None = None,
         on_step: Callable[[str, str, float], None] | None = None,
         lost: Callable[[], bool] = lambda: False,
         payloads: payload.Payloads = payload.PLAIN,
@@ -60,7 +64,7 @@ class Execution:
         self._items = items
         self._versions = versions
         self._workflow = versions.get(run.version or 0) or versions[max(versions)]
-        self._executor = executor
+        self._supervisor = supervisor or Supervisor(1, 1, WorkerMetrics())  # not started, so it interrupts nothing
         self._on_step = on_step
         self._loop = asyncio.get_running_loop()
         self._journal = Journal(kv, run, lost, payloads)
@@ -75,6 +79,7 @@ class Execution:
         self._signal_calls = 0  # that found a signal in the inbox
         self._draining = False
         self._grace_end: int | None = None
+        self._stopping_since: int | None = None  # from then on, running steps see that they are cancelled
         self.finishing = False  # the write that finishes the run may have been sent
         self.stored: Outcome | None = None  # once that write has committed
 
@@ -111,6 +116,7 @@ class Execution:
             missing = f"version {self._run.version} of workflow {self._run.name!r}"
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
         self._replay = Replay(self._run, self._journal.entries, self._journal.payloads)  # type: ignore[abstract]
+        self._replay.watch = functools.partial(self._supervisor.watch, self._journal)
         try:
             advance = self._recover
             while True:
@@ -123,16 +129,27 @@ class Execution:
                 if (status := await self._act()) is not None:
                     return status
         finally:
+            self._stopping_since = 0
             for task in self._running.values():
                 task.cancel()
             if not self._loop.is_closed():
-                self._loop.call_soon(self._replay.discard)
+                self._loop.call_soon(self._discard)
+
+    def _discard(self) -> None:
+        try:
+            self._replay.discard()
+        except RunStuck as error:  # in a `finally` block, which every suspension would enter again
+            self._supervisor.watchdog.pause(self._journal, str(error))
+        except CannotContinue:
+            pass
 
     def _outside_task(self, function: Callable[[], None]) -> asyncio.Future[None]:
         future = self._loop.create_future()
 
         def call() -> None:
-            if not future.cancelled():
+            if rest := self._supervisor.watchdog.rest():
+                self._loop.call_later(rest, call)
+            elif not future.cancelled():
                 try:
                     function()
                     future.set_result(None)
@@ -274,8 +291,11 @@ class Execution:
         return entry.due_at, replace(entry, status="completed")
 
     def _deadline(self) -> int | None:
-        entries, timeout = self._journal.entries, self._workflow.timeout
-        if timeout is None or self._replay.returned or "cancel" in entries or "timeout" in entries:
+        entries = self._journal.entries
+        return None if self._replay.returned or "cancel" in entries or "timeout" in entries else self._time_limit()
+
+    def _time_limit(self) -> int | None:
+        if (timeout := self._workflow.timeout) is None:
             return None
         run = self._run
         return after(max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0), timeout)
@@ -292,19 +312,31 @@ class Execution:
         return None
 
     def _stop(self) -> bool:
-        """Interrupt the code once its steps have ended, so that no compensation overtakes the step that it undoes."""
+        """Interrupt the code once its steps have ended or had their time. Only then can a compensation overtake one."""
         if (stop := self._stop_due()) is None:
-            self._grace_end = None
+            self._grace_end = self._stopping_since = None
             return False
         now = self._journal.now()
         self._grace_end = self._grace_end or now + STOP_GRACE_MS
-        if any(call.request.step.threaded for call in self._running):
+        if self._journal.cancel is not None or (self._time_limit() or math.inf) <= now:
+            self._stopping_since = self._stopping_since or now
+        if (self._running or self._interrupted) and now < (self._steps_end() or math.inf):
             return False
-        if (self._running or self._interrupted) and now < self._grace_end:
-            return False
-        self._grace_end = None
+        self._grace_end = self._stopping_since = None
         self._deliver(Entry(stop[1], stop[1], "", "completed", now))
         return True
+
+    def _steps_end(self) -> int | None:
+        """When a stop no longer waits for the running steps. A mere failure of another branch waits for threads."""
+        timeouts = [call.request.step.timeout or 0 for call in self._running if call.request.step.threaded]
+        if not timeouts:
+            return self._grace_end
+        if self._stopping_since is None:
+            return self._time_limit()
+        return max(self._stopping_since + THREAD_GRACE_MS, after(self._stopping_since, max(timeouts)))
+
+    def _new_attempt(self, call: Call) -> Attempt:
+        return Attempt(self._journal, call, self._supervisor, lambda: self._stopping_since is not None)
 
     # -- effects
     async def _act(self) -> str | None:
@@ -350,7 +382,7 @@ class Execution:
 
     def _next_time(self) -> int | None:
         if self._grace_end is not None:
-            return None if any(call.request.step.threaded for call in self._running) else self._grace_end
+            return self._steps_end()
         times = [self._deadline(), *(self._journal.entries[call.position].due_at for call in self._waiting)]
         return min((time for time in times if time is not None), default=None)
 
@@ -373,7 +405,7 @@ class Execution:
         if transactional is None:
             return False
         began = self._loop.time()
-        if (entry := await Attempt(self._journal, transactional).commit()) is not None:
+        if (entry := await self._new_attempt(transactional).commit()) is not None:
             del self._ready[transactional]
             self._attempted.appendleft((transactional, entry))  # its place in the order is already stored
             self._report(entry, began)
@@ -382,7 +414,7 @@ class Execution:
     async def _attempt(self, call: Call) -> None:
         began = self._loop.time()
         try:
-            entry = await Attempt(self._journal, call).run(self._executor)
+            entry = await self._new_attempt(call).run()
         except Lost:
             return  # the next round checks the lease too
         except CodecError as error:
@@ -390,8 +422,11 @@ class Execution:
             return
         finally:
             self._changed.set()
-        self._attempted.append((call, entry))
-        self._report(entry, began)
+        if entry is not None:
+            self._attempted.append((call, entry))
+            self._report(entry, began)
+        elif self._running.pop(call, None) is not None:
+            self._ready[call] = None  # it starts again if the code still waits for it after the stop
 
     def _report(self, entry: Entry, began: float) -> None:
         if self._on_step is not None:

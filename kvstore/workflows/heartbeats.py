@@ -15,7 +15,6 @@ from typing import Any
 from kvstore.client import Compare, KVError, Put
 from kvstore.recipes.tasks import spawn
 from kvstore.runs.records import Heartbeat, encode, try_decode
-from kvstore.workflows import payload
 from kvstore.workflows.context import Progress
 from kvstore.workflows.journal import Journal, Lost, is_outage, log
 
@@ -48,7 +47,7 @@ class AttemptProgress(Progress):
         self._beaten = True
         if details is None or self._ended or self._process != os.getpid():
             return
-        self._latest = payload.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
+        self._latest = self._journal.payloads.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
         if not self._writing:
             self._writing = True
             with suppress(RuntimeError):  # the loop is closed
@@ -56,7 +55,7 @@ class AttemptProgress(Progress):
 
     def earlier_details(self) -> Any:
         stored = try_decode(Heartbeat, self._earlier or b"")
-        return payload.decode(stored.details) if stored and stored.call == self._call else None
+        return self._journal.payloads.decode(stored.details) if stored and stored.call == self._call else None
 
     def is_cancelled(self) -> bool:
         if self._ended or self._unwanted() or (self._timeout is not None and self._timeout.expired()):

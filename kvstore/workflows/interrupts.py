@@ -51,7 +51,7 @@ def _trace() -> None:
 
 
 def is_ctrl_c(error: BaseException) -> bool:
-    """Whether the exception may come from the terminal. Otherwise user code raised it, and it must not stop the loop."""
+    """Whether the exception may come from the terminal. One that user code raised must not stop the loop."""
     return (
         isinstance(error, KeyboardInterrupt)
         and threading.current_thread() is threading.main_thread()

@@ -19,6 +19,7 @@ from kvstore.client import (
     Client,
     Compare,
     Contention,
+    Delete,
     DiskFull,
     Found,
     Get,
@@ -73,6 +74,7 @@ class Journal:
         self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
         self.rejected: set[Message] = set()  # signals, some of which the store may not show as rejected yet
         self.children: dict[str, Message] = {}  # by position
+        self.heartbeats: dict[bytes, bytes] = {}  # by key
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
         self.wake = 0  # the version of the wake key that the messages cover
@@ -116,6 +118,7 @@ class Journal:
             raise Lost
         self.version = owner.version
         self.wake = next((item.version for item in items if item.key == self.keys.wake), 0)
+        self.heartbeats = {item.key: item.value for item in items if item.key.startswith(self.keys.heartbeats)}
         contents = store.Contents.of(self.keys, items)
         self.input = contents.input or b""
         self.publications.stamps = contents.published
@@ -147,6 +150,9 @@ class Journal:
             entry = replace(entry, rules=self.rules)
         self.remember(entry)
         plan = Plan([], [Put(0, self.keys.entry(entry.position), encode(entry))])
+        ended = self.heartbeats and entry.status in ("completed", "cancelled")
+        if ended and self.heartbeats.pop(key := self.keys.heartbeat(entry.position), None):
+            plan.then.append(Delete(0, key))
         self.unwritten.append(plan if together is None else plan | together)
 
     def check_size(self) -> None:

@@ -11,7 +11,7 @@ import inspect
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
 from typing import Any, NoReturn
 
@@ -45,6 +45,7 @@ class Scheduler(asyncio.AbstractEventLoop):
         self.tasks: dict[asyncio.Task[Any], Context] = {}  # unfinished, in creation order
         self.problem: WorkflowError | None = None
         self._queue: deque[tuple[asyncio.Handle, Context, Callable[..., object], tuple[Any, ...]]] = deque()
+        self.watch: Callable[[], AbstractContextManager[None]] = nullcontext  # may interrupt the code
         self._created = 0
         self._unloaded = False
 
@@ -63,6 +64,10 @@ class Scheduler(asyncio.AbstractEventLoop):
 
     def run_ready(self) -> None:
         """Run until every task waits. Raises CannotContinue."""
+        with self.watch():
+            self._run_callbacks()
+
+    def _run_callbacks(self) -> None:
         for _ in range(CALLBACKS_MAX):
             if self.problem is not None:
                 raise self.problem
@@ -84,6 +89,10 @@ class Scheduler(asyncio.AbstractEventLoop):
     def unload(self) -> None:
         """Unwind all tasks. Python enters their `finally` blocks, but no `await` in them returns."""
         self._unloaded = True
+        with self.watch():
+            self._unwind()
+
+    def _unwind(self) -> None:
         for task, context in list(self.tasks.items()):
             work: Any = task.get_coro()
             with suppress(BaseException):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterable
-from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import cached_property
 from typing import Any
@@ -24,6 +23,7 @@ from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.payload import Codec, Payloads
 from kvstore.workflows.payload_hints import Converter
+from kvstore.workflows.supervisor import Supervisor
 from kvstore.workflows.worker_membership import Membership, Settings
 from kvstore.workflows.worker_runner import Catalog
 from kvstore.workflows.worker_tasks import Retrier, log
@@ -32,7 +32,6 @@ CONCURRENCY = 100
 CONCURRENCY_MAX = 10_000
 LEASE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 20.0
-THREADS_MIN = 32  # one run may have many parallel steps
 
 
 class Worker(Resource[C]):
@@ -71,6 +70,7 @@ class Worker(Resource[C]):
         self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics, payloads=payloads)
         self._shutdown_timeout = shutdown_timeout
         self._membership: Membership | None = None
+        self._supervisor: Supervisor | None = None
         self._cleanup: AsyncExitStack | None = None
 
     @property
@@ -83,6 +83,11 @@ class Worker(Resource[C]):
     def metrics(self) -> CollectorRegistry:
         """The worker's Prometheus metrics."""
         return self._settings.metrics.registry
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the threads of steps that never returned have used up the process, which should be restarted."""
+        return self._supervisor is not None and self._supervisor.exhausted
 
     @cached_property
     def runs(self) -> Workflows[C]:
@@ -104,35 +109,38 @@ class Worker(Resource[C]):
             raise ValueError("a worker needs a client with linearizable reads: stale ones could miss runs")
         self._cleanup = cleanup = AsyncExitStack()
         cleanup.enter_context(step_clients.serving(kv, self._kv))
-        executor = ThreadPoolExecutor(max(THREADS_MIN, self._settings.concurrency), "kvstore-step")
-        cleanup.callback(executor.shutdown, wait=False, cancel_futures=True)
+        settings = self._settings
+        self._supervisor = supervisor = Supervisor(settings.concurrency, settings.lease_ttl, settings.metrics)
+        cleanup.callback(supervisor.close)
         retrier = Retrier(kv, self._settings.metrics.errors.inc)
         try:
-            await self._join(kv, executor, retrier)
+            supervisor.start()
+            await self._join(kv, supervisor, retrier)
         except BaseException:
             await self._close(kv)
             raise
-        cleanup.push_async_callback(self._leave, spawn(self._stay_joined(kv, executor, retrier)))
+        cleanup.push_async_callback(self._leave, spawn(self._stay_joined(kv, supervisor, retrier)))
 
     async def _close(self, kv: Client) -> None:
         cleanup, self._cleanup = self._cleanup, None
         if cleanup is not None:
             await cleanup.aclose()
 
-    async def _join(self, kv: Client, executor: Executor, retrier: Retrier) -> None:
-        membership = Membership(kv, self._settings, executor, retrier)
+    async def _join(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
+        membership = Membership(kv, self._settings, supervisor, retrier)
         await membership.join()
         self._membership = membership
         log.info("worker %s is ready and serves %s", membership.id, ", ".join(self._settings.catalog))
 
-    async def _stay_joined(self, kv: Client, executor: Executor, retrier: Retrier) -> None:
+    async def _stay_joined(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
         while membership := self._membership:
             await membership.wait_lost()
             log.warning("worker %s lost its lease: abandoning its runs and joining again", membership.id)
             self._settings.metrics.leases_lost.inc()
+            supervisor.lease_lost()
             self._membership = None
             await membership.leave(release=False)
-            await retrier.until_done("register the worker", lambda: self._join(kv, executor, retrier))
+            await retrier.until_done("register the worker", lambda: self._join(kv, supervisor, retrier))
 
     async def _leave(self, rejoining: asyncio.Task[None]) -> None:
         """Invariant: a cancellation at any point skips the rest of the drain, and still releases the runs."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +25,7 @@ from kvstore.workflows.dispatch import Dispatcher, takeover_delay
 from kvstore.workflows.dispatch_head import Due, Head
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.payload import PLAIN, Payloads
+from kvstore.workflows.supervisor import Supervisor
 from kvstore.workflows.worker_gates import Gatekeeper
 from kvstore.workflows.worker_policies import Policies
 from kvstore.workflows.worker_recovery import delete_orphan
@@ -48,7 +48,7 @@ class Settings:
 
 
 class Membership:
-    def __init__(self, kv: Client, settings: Settings, executor: Executor, retrier: Retrier) -> None:
+    def __init__(self, kv: Client, settings: Settings, supervisor: Supervisor, retrier: Retrier) -> None:
         self.id = kv.random.randbytes(8).hex()
         self.loop = asyncio.get_running_loop()
         self._kv = kv
@@ -63,7 +63,7 @@ class Membership:
             self.id,
             self._lease,
             settings.catalog,
-            executor,
+            supervisor,
             retrier,
             settings.metrics,
             settings.payloads,
@@ -72,6 +72,8 @@ class Membership:
         self._runs: Dispatcher = Dispatcher(
             kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency
         )
+        self._runs.overloaded = lambda: supervisor.threads.full
+        supervisor.threads.on_room = self._runs.resume
         deletions = max(DELETIONS_MIN, settings.concurrency // 2)
         self._chores = {  # which any worker can do, by their range
             keys.expiry_prefix: Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions),

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Iterator, Mapping
-from concurrent.futures import Executor
 from contextlib import contextmanager
 from typing import Any
 
@@ -27,6 +26,7 @@ from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.payload import PLAIN, Payloads
+from kvstore.workflows.supervisor import Supervisor
 from kvstore.workflows.worker_gates import Gatekeeper
 from kvstore.workflows.worker_recovery import Recovery, delete_orphan
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
@@ -43,7 +43,7 @@ class Runner:
         worker: str,
         lease: Lease,
         catalog: Catalog,
-        executor: Executor,
+        supervisor: Supervisor,
         retrier: Retrier,
         metrics: WorkerMetrics,
         payloads: Payloads = PLAIN,
@@ -57,7 +57,7 @@ class Runner:
         self._worker = worker
         self._lease = lease
         self._catalog = catalog
-        self._executor = executor
+        self._supervisor = supervisor
         self._metrics = metrics
         self._claims: dict[str, list[_Claim]] = {}  # a run can be due again before its last execution has returned
         self._uncertain: set[int] = set()  # buckets with a claim that timed out, and may still take effect
@@ -174,7 +174,7 @@ class Runner:
                 self._catalog[run.name],
                 run,
                 items,
-                executor=self._executor,
+                supervisor=self._supervisor,
                 on_step=metrics.record_step,
                 payloads=self._payloads,
                 lost=lambda: self._lease.lost,
