@@ -197,3 +197,19 @@ def test_a_test_chooses_the_context():
         assert charge.function(5) == (5, "k", 3)
         assert asyncio.run(report()) == "r"
     assert record.published == {"client": "fake"}
+
+
+def test_a_test_sees_heartbeats_and_cancels():
+    @step
+    def export(rows):
+        for row in range(current().heartbeat_details or 0, rows):
+            if current().cancelled:
+                return "stopped"
+            current().heartbeat(row)
+        return "done"
+
+    with step_context(heartbeat_details=2) as record:
+        assert export.function(4) == "done"
+        record.cancel()
+        assert export.function(4) == "stopped"
+    assert record.heartbeats == [2, 3]

@@ -1,0 +1,82 @@
+"""`Worker.check` reports what a deployment would do to unfinished runs, and changes nothing."""
+
+import logging
+
+from kvstore.workflows import Worker, compensate, current, sleep, step, wait_signal, workflow
+from tests.workflows.simulated import job, reach, simulated, work
+
+
+def deployed(change=None, **options):
+    @workflow(name="order", **options)
+    async def order(amount: int):
+        current().logger.warning("from the workflow")
+        if change == "raise":
+            raise KeyError("bug")
+        await (sleep(0) if change == "calls" else work(0))
+        while change == "loop":
+            pass
+        await wait_signal("go")
+
+    return order
+
+
+async def verdicts(kv, *workflows):
+    return {problem.id: problem.kind for problem in (await Worker(kv, workflows).check()).problems}
+
+
+@simulated
+async def test_each_kind_of_change_is_reported_without_any_effect(cluster, kv, runs):
+    async with Worker(kv, [deployed()]):
+        for run_id in ("waiting", "finished"):
+            await runs.start("order", 1, id=run_id)
+            await reach(cluster, runs, run_id, "waiting")
+        await runs.signal("finished", "go")
+        await runs.result("finished")
+    await runs.start("order", 1, id="pending")
+    await runs.start("other")
+    before, logged = [item async for item in kv.scan(prefix="")], []
+    logger = logging.getLogger("kvstore.workflows.run")
+    logger.addFilter(logged.append)
+    try:
+        report = await Worker(kv, [deployed()]).check()
+    finally:
+        logger.removeFilter(logged.append)
+    assert (report.ok, report.checked, report.unserved, logged) == (True, 2, {"other": 1}, [])
+    assert await verdicts(kv, deployed("calls")) == {"waiting": "pause"}
+    assert await verdicts(kv, deployed("raise")) == {"waiting": "pause", "pending": "fail"}
+    assert await verdicts(kv, deployed("raise", on_error="pause")) == {"waiting": "pause", "pending": "pause"}
+    assert await verdicts(kv, deployed(version=2)) == {"waiting": "missing"}
+    assert [item async for item in kv.scan(prefix="")] == before
+
+
+@simulated
+async def test_a_workflow_that_the_deployment_drops_is_missing(cluster, kv, runs):
+    async with Worker(kv, [deployed(), job]):
+        await runs.start("order", 1, id="waiting")
+        assert await verdicts(kv, job) == {"waiting": "missing"}
+
+
+@simulated
+async def test_failures_that_the_journal_already_has_are_not_new(cluster, kv, runs):
+    @step(retries=1, backoff=3600)
+    async def undo():
+        raise OSError
+
+    @step(retries=0)
+    async def unavailable():
+        raise OSError
+
+    @workflow
+    async def rolling_back():
+        compensate(undo)
+        raise KeyError
+
+    @workflow(on_error="pause")
+    async def held():
+        await unavailable()
+
+    async with Worker(kv, [rolling_back, held]):
+        await reach(cluster, runs, await runs.start(rolling_back), "waiting")
+        await reach(cluster, runs, await runs.start(held), "paused")
+    report = await Worker(kv, [rolling_back, held]).check()
+    assert (report.checked, report.problems) == (2, [])

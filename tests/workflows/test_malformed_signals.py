@@ -1,0 +1,182 @@
+"""A signal that does not fit its type is set aside, and never fails a run."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.runs import control, queries, transitions
+from kvstore.workflows import (
+    PayloadError,
+    RunConflict,
+    Worker,
+    Workflows,
+    compensate,
+    payload,
+    sleep,
+    step,
+    wait_signal,
+    workflow,
+)
+from tests.workflows.driver import driven
+from tests.workflows.simulated import reach, simulated
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+@step
+async def undo():
+    pass
+
+
+@workflow
+async def order():
+    compensate(undo)
+    approval = await wait_signal("approved", 3600, type=Approval)
+    await sleep(5)
+    return approval.by
+
+
+async def signals(driver, run_id):
+    return [(one.consumed, bool(one.rejected)) for one in (await queries.describe(driver.kv, run_id)).signals]
+
+
+@driven
+async def test_the_run_takes_the_next_signal_whatever_write_fails(driver):
+    for _ in driver.faults():
+        run_id = await driver.start(order)
+        for value in ({"By": "typo"}, None, {"by": "ada"}):
+            await driver.signal(run_id, "approved", value)
+        await driver.execute(run_id, order)
+        assert await driver.result(run_id) == "ada"
+        assert await signals(driver, run_id) == [(False, True), (False, True), (True, False)]
+
+
+@driven
+async def test_a_rejection_is_reported_once_and_keeps_the_deadline(driver, caplog):
+    run_id = await driver.start(order)
+    deadline = (await driver.execute(run_id, order, timers=False)).due_at
+    driver.skipped += 1000
+    await control.signal(driver.kv, run_id, "approved", payload.encode(7), signal_id="s", now=driver.now())
+    record = await driver.execute(run_id, order, timers=False)
+    assert (record.status, record.due_at) == ("waiting", deadline)
+    assert "cannot be read as" in (await queries.describe(driver.kv, run_id)).signals[0].rejected
+    with pytest.raises(RunConflict, match="rejected the signal with this id"):
+        await control.signal(driver.kv, run_id, "approved", payload.encode({}), signal_id="s", now=driver.now())
+    assert (await driver.execute(run_id, order)).error.type == "TimeoutError"
+    assert caplog.text.count("rejected the signal") == 1
+
+
+@driven
+async def test_a_signal_goes_to_the_wait_that_it_fits(driver):
+    @workflow
+    async def flow():
+        return await asyncio.gather(wait_signal("s", type=int), wait_signal("s", type=str))
+
+    run_id = await driver.start(flow)
+    for value in ([], "text", 1):
+        await driver.signal(run_id, "s", value)
+    await driver.execute(run_id, flow)
+    assert await driver.result(run_id) == [1, "text"]
+
+
+@driven
+async def test_a_wait_that_had_timed_out_rejects_nothing(driver):
+    @workflow
+    async def flow():
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(wait_signal("s", type=int), 10)
+        return await wait_signal("s", type=str)
+
+    run_id = await driver.start(flow)
+    await driver.execute(run_id, flow, timers=False)
+    driver.skipped += 20
+    await driver.signal(run_id, "s", "late")
+    await driver.execute(run_id, flow)
+    assert await driver.result(run_id) == "late"
+
+
+@driven
+async def test_a_type_that_changes_after_the_signal_was_consumed_pauses(driver):
+    def deployed(kind):
+        @workflow(name="flow")
+        async def flow():
+            compensate(undo)
+            await wait_signal("s", type=kind)
+            await wait_signal("end")
+
+        return flow
+
+    run_id = await driver.start(deployed(int))
+    await driver.signal(run_id, "s", 1)
+    await driver.execute(run_id, deployed(int))
+    await driver.signal(run_id, "end")
+    assert "Restore the type" in (await driver.execute(run_id, deployed(str))).error.message
+    await driver.retry(run_id)
+    assert (await driver.execute(run_id, deployed(int))).status == "completed"
+
+
+@driven
+async def test_an_unusable_type_pauses_and_keeps_the_signal(driver):
+    @workflow
+    async def flow():
+        compensate(undo)
+        await wait_signal("s", type=dict[str, "Undefined"])  # noqa: F821
+
+    run_id = await driver.start(flow)
+    await driver.signal(run_id, "s", {"a": 1})
+    assert (await driver.execute(run_id, flow)).status == "paused"
+    assert await signals(driver, run_id) == [(False, False)]
+
+
+@driven
+async def test_input_that_does_not_fit_has_no_effect(driver):
+    @workflow
+    async def flow(approval: Approval):
+        compensate(undo)
+
+    run_id = await driver.start(flow, {"By": "typo"})
+    assert (await driver.execute(run_id, flow)).error.type == "PayloadError"
+    assert not await driver.journal(run_id)
+
+
+@driven
+async def test_a_run_of_the_previous_release_still_sees_the_error(driver):
+    @workflow
+    async def flow():
+        try:
+            return await wait_signal("s", type=int)
+        except PayloadError:
+            await sleep(5)
+            return "caught"
+
+    run = replace(transitions.new_run("old", "flow", nonce="n", now=driver.now()), rules=0)
+    await control.start(driver.kv, run, payload.encode([]))
+    await driver.signal("old", "s", "text")
+    await driver.execute("old", flow)
+    assert await driver.result("old") == "caught"
+
+
+class Xor:
+    def __init__(self, key):
+        self.encode = self.decode = lambda data: bytes(byte ^ key for byte in data)
+
+
+@simulated
+async def test_a_signal_that_cannot_be_decrypted_pauses_and_is_kept(cluster, kv, runs):
+    sender = Workflows(kv, codec=Xor(1))
+    async with Worker(kv, [order]):
+        for run_id in ("kept", "cancelled"):
+            await runs.start(order, id=run_id)
+            await sender.signal(run_id, "approved", Approval("ada"))
+            await reach(cluster, runs, run_id, "paused")
+        await runs.cancel("cancelled")
+        await reach(cluster, runs, "cancelled", "cancelled")
+        assert (await runs.describe("cancelled")).timeline[-1].kind == "compensation"
+    async with Worker(kv, [order], codec=Xor(1)):
+        await runs.retry("kept")
+        assert await sender.result("kept") == "ada"
