@@ -256,9 +256,9 @@ class Execution:
         for _, call in due:
             if call not in self._waiting or (end := self._end_of(call, now)) is None:
                 continue
-            if call.read is not None and end[1].ref and (problem := signals.misfit(call, end[1])):
-                ends = ((one, self._end_of(one, now)) for one in self._waiting if one.kind == "signal")
-                if any(it and it[1].ref == end[1].ref and not signals.misfit(one, it[1]) for one, it in ends):
+            if call.read is not None and end[1].ref and (problem := signals.misfit(self._journal, call, end[1])):
+                others = (one for one in self._waiting if (it := self._end_of(one, now)) and it[1].ref == end[1].ref)
+                if any(one.kind == "signal" and not signals.misfit(self._journal, one, end[1]) for one in others):
                     continue  # another wait of the same name takes it
                 signals.reject(self._journal, call.name, problem)
                 break

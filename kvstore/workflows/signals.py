@@ -12,21 +12,22 @@ from kvstore.client import Put
 from kvstore.runs.records import Entry, Failure, encode
 from kvstore.runs.rules import GUARD, guard
 from kvstore.runs.transitions import Plan
-from kvstore.workflows.errors import PayloadError
+from kvstore.workflows.errors import CodecError, PayloadError
 from kvstore.workflows.journal import Journal, log
 from kvstore.workflows.replay import Call
 from kvstore.workflows.scheduler import CannotContinue
 
 
-def misfit(call: Call, entry: Entry) -> Failure | None:
+def misfit(journal: Journal, call: Call, entry: Entry) -> Failure | None:
     """Why the wait cannot take the signal in `entry`, if it cannot."""
     try:
         if call.read is not None and entry.value is not None:
             call.read(entry.value)
-    except PayloadError as error:
-        return replace(Failure.of(error), traceback="")
     except Exception as error:
-        raise CannotContinue(f"signal {call.name!r} cannot be read: {error!r}") from error
+        malformed = isinstance(error, PayloadError) and not isinstance(error, CodecError)
+        if not malformed and journal.cancel is None:  # a cancelled run must reach its compensations
+            raise CannotContinue(f"signal {call.name!r} cannot be read: {error}, and then retry the run") from error
+        return replace(Failure.of(error), traceback="")
     return None
 
 
