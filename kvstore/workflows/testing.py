@@ -11,14 +11,16 @@ from typing import Any
 
 from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, Progress, RunContext
+from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.step_clients import PLAIN
 
 
 class StepRecord(Progress):
     """What the steps inside a `step_context` block have reported."""
 
-    def __init__(self, details: Any, *, cancelled: bool) -> None:
+    def __init__(self, details: Any, *, cancelled: bool, payloads: payload.Payloads = payload.PLAIN) -> None:
         super().__init__(details, cancelled=cancelled)
+        self._payloads = payloads
         self.heartbeats: list[Any] = []
         self.published: dict[str, Any] = {}
 
@@ -28,7 +30,7 @@ class StepRecord(Progress):
 
     def beat(self, details: Any) -> None:
         # As with a worker, the details must be storable, and later changes to them are not seen.
-        self.heartbeats.append(payload.decode(payload.encode(details, "the heartbeat's details")))
+        self.heartbeats.append(payload.decode(self._payloads.encode(details, "the heartbeat's details")))
 
 
 @contextmanager
@@ -42,11 +44,13 @@ def step_context(
     kv: Any = None,
     heartbeat_details: Any = None,
     cancelled: bool = False,
+    converter: Converter | None = None,
 ) -> Iterator[StepRecord]:
     """Set `current()` for the steps that the block calls. The default `idempotency_key` is random."""
     if type(attempt) is not int or attempt < 1:
         raise ValueError(f"attempt must be an integer of at least 1, not {attempt!r:.60}")
-    record = StepRecord(heartbeat_details, cancelled=cancelled)
+    payloads = payload.Payloads.of(converter, None)
+    record = StepRecord(heartbeat_details, cancelled=cancelled, payloads=payloads)
 
     def client() -> Any:
         if kv is None:
@@ -58,7 +62,9 @@ def step_context(
 
     key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
     token = CURRENT.set(
-        RunContext(run_id, workflow, key, attempt, step=step, _kv=client, _publish=publish, progress=record)
+        RunContext(
+            run_id, workflow, key, attempt, step=step, _kv=client, _payloads=payloads, _publish=publish, progress=record
+        )
     )
     try:
         yield record

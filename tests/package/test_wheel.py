@@ -98,7 +98,8 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
     with zipfile.ZipFile(installed.wheel) as archive:
         names = set(archive.namelist())
         metadata = archive.read(f"kvstore-{__version__}.dist-info/METADATA").decode()
-    assert {"kvstore/py.typed", "raft/py.typed", "kvstore/api/dashboard/page.html", "jepsen/real/preload.c"} <= names
+    assert {f"{package}/py.typed" for package in ("kvstore", "raft", "jepsen")} <= names
+    assert {"kvstore/api/dashboard/page.html", "jepsen/real/preload.c"} <= names
     assert any(name.endswith("licenses/LICENSE") for name in names)
     assert not any(name.startswith("tests/") for name in names)
     assert "License-Expression: Apache-2.0" in metadata

@@ -22,10 +22,9 @@ from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
 from kvstore.cli.server.worker_check import check_deployment
-from kvstore.cli.server.worker_modules import load_workflows
+from kvstore.cli.server.worker_modules import load_object, load_workflows
 from kvstore.cli.target import new_event_loop, target_of, target_options
 from kvstore.client import Client
-from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
 
 EXIT_SECONDS = 1.0
@@ -56,6 +55,8 @@ log = logging.getLogger("kvstore.workflows.worker")
     metavar="DURATION",
     help="Time for running steps to finish after SIGTERM or Ctrl-C.",
 )
+@click.option("--converter", metavar="MODULE:NAME", help="An object that stores further types in payloads.")
+@click.option("--codec", metavar="MODULE:NAME", help="An object that transforms payloads, for example to encrypt them.")
 @click.option("--check", is_flag=True, help="Replay the unfinished runs against this code, change nothing, and exit.")
 @click.option("--metrics-listen", metavar="HOST:PORT", help="Serve Prometheus metrics, without authentication.")
 @click.option(
@@ -74,12 +75,15 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
     """
     target = target_of(click.get_current_context())
     workflows = [workflow for module in modules for workflow in load_workflows(module)]
+    for name in ("converter", "codec"):
+        if options[name] is not None:
+            options[name] = load_object(options[name], f"--{name}")
     try:
         with ExitStack() as stack:
             kv = target.client()
             try:
                 instance = Worker(kv, workflows, **options)
-            except (ValueError, PayloadError) as error:
+            except (ValueError, TypeError) as error:
                 raise click.UsageError(str(error)) from None
             if not logging.getLogger().handlers:  # a module may have configured logging
                 logs.configure(node="worker", form=target.output, level=log_level)

@@ -6,6 +6,7 @@ import importlib
 import sys
 import traceback
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import click
@@ -15,6 +16,25 @@ from kvstore.workflows.definitions import Workflow
 
 def load_workflows(argument: str) -> list[Workflow[..., Any]]:
     """The workflows that a module defines or imports by name. Raises ClickException."""
+    module = _import(argument)
+    workflows = [one for value in list(vars(module).values()) for one in _workflows_of(value)]
+    if not workflows:
+        origin = getattr(module, "__file__", None) or module.__name__
+        raise click.UsageError(f"{origin} has no @workflow function, and no object with such a method")
+    return workflows
+
+
+def load_object(argument: str, flag: str) -> Any:
+    """The object that MODULE:NAME refers to. Raises ClickException."""
+    module, _, name = argument.rpartition(":")
+    if not module or not name.isidentifier():
+        raise click.BadParameter(f"expected MODULE:NAME, not {argument!r}", param_hint=flag)
+    if (found := getattr(_import(module), name, None)) is None:
+        raise click.BadParameter(f"{module!r} does not define {name!r}", param_hint=flag)
+    return found
+
+
+def _import(argument: str) -> ModuleType:
     path = Path(argument).absolute() if argument.endswith(".py") or Path(argument).name != argument else None
     root, name = _locate(path) if path else (Path.cwd(), argument)
     if not all(name.split(".")):
@@ -29,10 +49,7 @@ def load_workflows(argument: str) -> list[Workflow[..., Any]]:
     origin = getattr(module, "__file__", None)
     if path and (origin is None or not path.samefile(origin)):
         raise click.UsageError(f"the module name {name!r} is already in use: rename {argument!r}")
-    workflows = [one for value in list(vars(module).values()) for one in _workflows_of(value)]
-    if not workflows:
-        raise click.UsageError(f"{origin or name} has no @workflow function, and no object with such a method")
-    return workflows
+    return module
 
 
 def _workflows_of(value: object) -> list[Workflow[..., Any]]:
