@@ -3,7 +3,7 @@
 `diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
 is 0 if there are only remarks, and 1 if there is a problem or no node answers.
 
-Invariant: every alert rule has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
+Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import click
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli import failure
-from kvstore.cli.diagnosis import doctor_recent, doctor_refusals
+from kvstore.cli.diagnosis import doctor_recent, doctor_refusals, doctor_workflows
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather
 from kvstore.cli.diagnosis.observed import NodeSeen, Observed, ShardSeen, Trouble
 from kvstore.cli.records import typed
@@ -40,8 +40,9 @@ MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
-    Checks every condition that has an alert rule or refuses requests: quorums, replicas, disks, clocks, overload,
-    certificates, credentials, archives and the keyspaces' limits. Exits with 0 if there are no problems, or else 1.
+    Checks every condition that has a node alert or refuses requests: quorums, replicas, disks, clocks, overload,
+    certificates, credentials, archives and the keyspaces' limits. It also looks for paused and overdue workflow runs in
+    the selected keyspace. Exits with 0 if there are no problems, or else 1.
     Remarks do not affect the exit code. They include missing protections, and checks that had to be skipped.
     """
     evidence = await gather(target)
@@ -81,6 +82,8 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_refusals.keyspace_limits,
         doctor_recent.counted_events,
         doctor_recent.leader_changes,
+        doctor_workflows.paused_runs,
+        doctor_workflows.pending_runs,
         _driver,
         _groups,
         _shared_hosts,

@@ -13,12 +13,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.errors import KVError
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.versions import SINCE, Feature, order
 from kvstore.cli.diagnosis.observed import Observed, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import Reached, reach
 from kvstore.cli.rest import NotReached, Rest
+from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
+from kvstore.runs.backlog import Backlog, survey
+from kvstore.runs.keys import ROOT
 
 GATHER_SECONDS = 5.0
 BAD, WARNING, REMARK = "bad", "warning", "remark"
@@ -33,6 +38,7 @@ OF_SHARDS = ("lagging", "large_group")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
 OF_KEYSPACES = ("suspended", "quota", "rate_limited", "many_leases")
+OF_RUNS = ("runs_paused", "runs_unserved", "runs_late")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +69,8 @@ class Evidence:
     keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
     credentials: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/tokens
     archives: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/archives
+    keyspace: str = DEFAULT_KEYSPACE_NAME  # whose workflow runs are checked
+    backlog: Backlog | None = None
     own_certificate_seconds: float | None = None  # until --cert-file expires
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
     skipped: list[Skipped] = field(default_factory=list)
@@ -70,11 +78,12 @@ class Evidence:
 
 async def gather(target: Target) -> Evidence:
     """Raises CommandFailed if no node answers."""
-    evidence = Evidence(await look(target.rest(), beats=2))
+    evidence = Evidence(await look(target.rest(), beats=2), keyspace=target.keyspace)
     async with target.rest(seconds=GATHER_SECONDS) as rest:
-        alive, _ = await asyncio.gather(
+        alive, *_ = await asyncio.gather(
             asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints)),
-            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _credentials, _archives))),
+            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _archives))),
+            _as_caller(target, rest, evidence),
         )
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
@@ -106,12 +115,30 @@ async def _archives(rest: Rest, evidence: Evidence) -> None:
         evidence.archives = await _get(rest, evidence, "/v1/archives", ("archive_behind",)) or []
 
 
-async def _credentials(rest: Rest, evidence: Evidence) -> None:
-    """Asks for the role first, because a refusal would be audited and counted."""
-    if str(evidence.observed.hello.get("version")).startswith(("0.1.", "0.2.")):  # these have no authentication
+async def _as_caller(target: Target, rest: Rest, evidence: Evidence) -> None:
+    """Asks for the caller's rights first, because a refusal would be audited and counted."""
+    if str(evidence.observed.hello.get("version")).startswith(("0.1.", "0.2.")):  # no authentication, no workflows
         return
-    caller = await _get(rest, evidence, "/v1/whoami", ("credential",))
-    if not caller or not caller["authentication"]:
+    if caller := await _get(rest, evidence, "/v1/whoami", ("credential", *OF_RUNS)):
+        await asyncio.gather(_credentials(rest, evidence, caller), _runs(target, evidence, caller))
+
+
+async def _runs(target: Target, evidence: Evidence, caller: Mapping[str, Any]) -> None:
+    prefixes = [field_bytes(one, "prefix") for one in caller["grants"] if one["keyspace"] == target.keyspace]
+    if caller["authentication"] and caller["role"] != "admin" and not any(map(ROOT.startswith, prefixes)):
+        why = f"reading runs requires the grant {target.keyspace}:read:{ROOT.decode()}"
+        evidence.skipped.append(Skipped(OF_RUNS, why, "kvctl doctor --token-file FILE  # a token with that grant"))
+        return
+    try:
+        async with asyncio.timeout(target.timeout or GATHER_SECONDS), target.client() as kv:
+            evidence.backlog = await survey(kv)
+    except (KVError, TimeoutError) as error:
+        why = f"the runs of keyspace {target.keyspace} cannot be read: {str(error) or 'timed out'}"
+        evidence.skipped.append(Skipped(OF_RUNS, why))
+
+
+async def _credentials(rest: Rest, evidence: Evidence, caller: Mapping[str, Any]) -> None:
+    if not caller["authentication"]:
         return
     if caller["role"] == "admin":
         evidence.credentials = await _get(rest, evidence, "/v1/tokens", ("credential",)) or []

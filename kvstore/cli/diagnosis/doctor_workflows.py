@@ -1,0 +1,63 @@
+"""The checks of `kvctl doctor` for the workflow runs of one keyspace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.cli.diagnosis.evidence import WARNING, Evidence, Finding
+from kvstore.cli.render import counted, duration_text
+
+UNSERVED_SECONDS = 60  # longer than a worker's restart
+LATE_SECONDS = 300
+NAMED_MAX = 6
+
+
+def _kvctl(evidence: Evidence) -> str:
+    return "kvctl" if evidence.keyspace == DEFAULT_KEYSPACE_NAME else f"kvctl --keyspace {evidence.keyspace}"
+
+
+def _named(names: list[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(map(repr, names[:NAMED_MAX])) + more
+
+
+def paused_runs(evidence: Evidence) -> Iterator[Finding]:
+    if evidence.backlog is None or not (page := evidence.backlog.paused).runs:
+        return
+    count = ("at least " if page.cursor else "") + counted(len(page.runs), "paused run")
+    yield Finding(
+        check="runs_paused",
+        level=WARNING,
+        what=f"keyspace {evidence.keyspace} has {count}, of {_named(sorted({run.name for run in page.runs}))}",
+        why="a paused run continues only when it is retried",
+        next=[
+            f"{_kvctl(evidence)} workflows list --status paused",
+            f"once its error is fixed: {_kvctl(evidence)} workflows retry ID",
+        ],
+    )
+
+
+def pending_runs(evidence: Evidence) -> Iterator[Finding]:
+    """Workers register names without versions, so a version that nobody serves shows only as late runs."""
+    if (backlog := evidence.backlog) is None:
+        return
+    now_ms = evidence.observed.beat.get("at_ms", 0)  # the nodes' clocks decide, not the caller's
+    waits: dict[str, float] = {}
+    for run in backlog.oldest:
+        if run.due_at is not None:
+            waits[run.name] = max(waits.get(run.name, 0), (now_ms - run.due_at) / 1_000)
+    for served, seconds, check, why, remedy in (
+        (False, UNSERVED_SECONDS, "runs_unserved", "no worker serves them", "kvstore worker MODULE"),
+        (True, LATE_SECONDS, "runs_late", "the workers are full, or lack their version", "start more workers"),
+    ):
+        names = sorted(name for name, wait in waits.items() if wait > seconds and (name in backlog.served) == served)
+        if names:
+            longest = duration_text(max(waits[name] for name in names))
+            yield Finding(
+                check=check,
+                level=WARNING,
+                what=f"runs of {_named(names)} in keyspace {evidence.keyspace} have been due for up to {longest}",
+                why=why,
+                next=[f"{_kvctl(evidence)} workflows list --status pending", remedy],
+            )

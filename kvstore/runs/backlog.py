@@ -1,0 +1,47 @@
+"""Finds runs that make no progress, with bounded reads, for `kvctl doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from kvstore.runs import queries
+from kvstore.runs.keys import PARTITIONS, ROOT, prefix_end
+from kvstore.runs.records import Run, try_decode
+from kvstore.runs.store import Store
+from kvstore.runs.views import RunPage
+
+QUEUES_MAX = 100  # per partition: one for each name and version that has due keys
+PAUSED_MAX = 100
+
+
+class Backlog(NamedTuple):
+    paused: RunPage  # among the newest runs; it has a cursor if older ones were not read
+    oldest: list[Run]  # the first due run of each queue
+    served: frozenset[str]  # the workflows of the registered workers
+
+
+async def survey(store: Store) -> Backlog:
+    paused, workers, queues = await asyncio.gather(
+        queries.list_runs(store, status="paused", limit=PAUSED_MAX),
+        queries.workers(store),
+        asyncio.gather(*(_first_due(store, partition) for partition in range(PARTITIONS))),
+    )
+    served = frozenset(name for info in workers.values() for name in info.workflows)
+    return Backlog(paused, [run for runs in queues for run in runs], served)
+
+
+async def _first_due(store: Store, partition: int) -> list[Run]:
+    prefix, runs = b"%s%02d/due/" % (ROOT, partition), []
+    start: bytes | None = prefix
+    end = prefix_end(prefix)
+    for _ in range(QUEUES_MAX):
+        if start is None or start >= end:
+            break
+        page = await store.scan_page(start=start, end=end, limit=1, reverse=False)
+        start = page.cursor
+        for item in page.items:
+            if run := try_decode(Run, item.value):
+                runs.append(run)
+                start = max(prefix_end(item.key.rsplit(b"/", 2)[0] + b"/"), item.key + b"\0")
+    return runs

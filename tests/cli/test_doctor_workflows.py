@@ -1,0 +1,71 @@
+"""What `kvctl doctor` reports about workflow runs."""
+
+import asyncio
+import json
+
+import pytest
+
+from kvstore.cli.diagnosis.doctor import diagnose
+from kvstore.meta.policy import Grant
+from kvstore.runs import backlog, transitions
+from kvstore.runs.records import Failure
+from kvstore.runs.store import require
+from kvstore.workflows import Worker
+from tests.cli.conftest import Kvctl
+from tests.cli.test_doctor import evidence
+from tests.service.secured import CREDENTIALS, credential, secured, token
+from tests.workflows.simulated import job, simulated
+
+
+async def store(kv, run_id, name, age, *, version=None, paused=False):
+    now = int((kv.time() - age) * 1000)
+    await kv.txn(*transitions.create(transitions.new_run(run_id, name, nonce="n", now=now, version=version), b"\x90"))
+    if paused:
+        run = (await require(kv, run_id)).run
+        await kv.txn([], transitions.move(run, transitions.with_status(run, "paused", now, error=Failure("E", ""))))
+
+
+@simulated
+async def test_paused_unserved_and_late_runs(cluster, kv, runs):
+    async def findings():
+        gathered = evidence()
+        gathered.backlog = await backlog.survey(kv)
+        gathered.observed.beat = {**gathered.observed.beat, "at_ms": kv.time() * 1000}
+        return {one.check: one.what for one in diagnose(gathered)}
+
+    async with Worker(kv, [job]):
+        for number in range(40):
+            await store(kv, f"new-{number}", "a-restarting", 10)
+        await store(kv, "future", "delayed", -3600)
+        await store(kv, "queued", "job", 100, version=2)
+        assert await findings() == {}
+        assert len((await backlog.survey(kv)).oldest) <= 16 + 2  # one key of each queue is read
+        await store(kv, "1", "gone\x1b", 120)
+        await store(kv, "2", "job", 600, version=3)
+        await store(kv, "3", "broken", 0, paused=True)
+        found = await findings()
+    assert found.pop("runs_paused") == "keyspace default has 1 paused run, of 'broken'"
+    assert {check: what.partition(" in ")[0] for check, what in found.items()} == {
+        "runs_unserved": r"runs of 'gone\x1b'",
+        "runs_late": "runs of 'job'",
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_runs_are_read_only_with_a_grant(monkeypatch):
+    async with secured() as api, api.cluster.client(token=token("root")) as kv:
+        await api.set_credentials(
+            CREDENTIALS
+            | {
+                "reader": credential("reader", Grant("default", "read", b"work"), role="monitor"),
+                "other": credential("other", Grant("default", "read", b"workflows/00"), role="monitor"),
+            }
+        )
+        await store(kv, "1", "broken", 0, paused=True)
+        for who in ("root", "reader", "other"):
+            monkeypatch.setenv("KVCTL_TOKEN", token(who))
+            ended = await asyncio.to_thread(Kvctl(api.cluster.endpoints[0]), "doctor", "-o", "json", exit_code=None)
+            found = json.loads(ended.stdout)
+            assert ("runs_paused" in [one["check"] for one in found]) == (who != "other")
+            assert any("requires the grant default:read:workflows/" in one["why"] for one in found) == (who == "other")
