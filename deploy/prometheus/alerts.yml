@@ -197,3 +197,99 @@ groups:
           summary: "The archive of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} behind"
           description: "Newer writes cannot be restored. The follower has stopped, or cannot reach its storage or a shard."
           runbook: docs/alerts.md#kvstorearchivebehind
+
+  # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
+  - name: kvstore-workers
+    rules:
+      # The second term sees events from before a new worker's first scrape.
+      - alert: KvstoreRunsPaused
+        expr: >-
+          sum by (job, workflow) (
+            increase(kvstore_worker_executions_total{outcome="paused"}[15m]) > 0
+            or (kvstore_worker_executions_total{outcome="paused"} > 0
+              unless last_over_time(kvstore_worker_executions_total{outcome="paused"}[1h] offset 15m))
+          )
+        for: 0s
+        labels: {severity: page}
+        annotations:
+          summary: "Runs of {{ $labels.workflow }} were paused"
+          description: "They do not continue until they are retried. The alert ends after 15 minutes even if they are still paused."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreRunsFailing
+        expr: >-
+          sum by (job, workflow) (increase(kvstore_worker_executions_total{outcome="failed"}[15m]))
+          / sum by (job, workflow) (increase(kvstore_worker_executions_total{outcome=~"completed|failed"}[15m])) > 0.1
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.workflow }} fail"
+          description: "The workers' logs have each run's exception."
+          runbook: docs/alerts.md#workers
+
+      # A worker has this series for each workflow that it serves.
+      - alert: KvstoreWorkflowUnserved
+        expr: >-
+          count by (job, workflow) (last_over_time(kvstore_worker_executions_total{outcome="completed"}[6h]))
+          unless count by (job, workflow) (
+            kvstore_worker_executions_total{outcome="completed"} and on (job, instance) kvstore_worker_slots > 0
+          )
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "No worker serves {{ $labels.workflow }} any more"
+          description: "Its runs stay pending. The alert ends after six hours, or when a worker returns."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreWorkflowStuck
+        expr: >-
+          sum by (job, workflow) (
+            increase(kvstore_worker_stuck_runs_total[15m]) > 0
+            or (kvstore_worker_stuck_runs_total > 0
+              unless last_over_time(kvstore_worker_stuck_runs_total[1h] offset 15m))
+          )
+        for: 0s
+        labels: {severity: page}
+        annotations:
+          summary: "Code of {{ $labels.workflow }} blocked a worker's event loop"
+          description: "The worker's other runs wait meanwhile. Its log names the run."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreWorkersSaturated
+        expr: >-
+          histogram_quantile(0.5, sum by (job, le) (rate(kvstore_worker_claim_delay_seconds_bucket[5m]))) > 30
+          or sum by (job) (kvstore_worker_running) / sum by (job) (kvstore_worker_slots) >= 1
+          or sum by (job) (kvstore_worker_steps_waiting_for_thread) > 0
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: "Runs or steps are waiting for a free worker"
+          description: "Every slot is in use, steps wait for a thread, or most runs are claimed over 30 seconds late."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreWorkerLeaseLost
+        expr: increase(kvstore_worker_leases_lost_total[15m]) > 0
+        for: 0s
+        labels: {severity: warn}
+        annotations:
+          summary: "Worker {{ $labels.instance }} lost its lease"
+          description: "It abandoned its runs, so their steps in progress run again."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreWorkerErrors
+        expr: rate(kvstore_worker_errors_total[5m]) > 0
+        for: 10m
+        labels: {severity: warn}
+        annotations:
+          summary: "Worker {{ $labels.instance }} keeps failing to use the store"
+          description: "Its claims, watches or deletions fail. Its log has the reason."
+          runbook: docs/alerts.md#workers
+
+      - alert: KvstoreThreadsAbandoned
+        expr: kvstore_worker_abandoned_threads > 0
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} thread(s) of {{ $labels.instance }} are still in steps that timed out or were cancelled"
+          description: "They may still have effects, and only a restart of the worker ends them."
+          runbook: docs/alerts.md#workers

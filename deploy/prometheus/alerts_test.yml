@@ -314,3 +314,100 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{keyspace="shop"}', value: 1}
+
+  - name: one pause is seen, even before a worker's first scrape, but not again after a gap in scraping
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="a",outcome="paused"}', values: "0x20 1x40"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w2",workflow="b",outcome="paused"}', values: "_x20 1x40"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="c",outcome="paused"}', values: "3x15 _x15 3x30"}
+    promql_expr_test:
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 18m
+        exp_samples: []
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 23m
+        exp_samples:
+          - {labels: '{workflow="a"}', value: 1}
+          - {labels: '{workflow="b"}', value: 1}
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: []
+
+  - name: a workflow fails often, not now and then
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="a",outcome="completed"}', values: "0+10x30"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="a",outcome="failed"}', values: "0+5x30"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="b",outcome="completed"}', values: "0+100x30"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="b",outcome="failed"}', values: "0+1x30"}
+    promql_expr_test:
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsFailing",alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsFailing",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{workflow="a"}', value: 1}
+
+  - name: a workflow loses its last worker, which is gone or cannot register
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_slots{job="workers",instance="w1"}', values: "9x10 stale"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="a",outcome="completed"}', values: "0x10 stale"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",workflow="moved",outcome="completed"}', values: "0x10 stale"}
+      - {series: 'kvstore_worker_slots{job="workers",instance="w2"}', values: "9x30"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w2",workflow="moved",outcome="completed"}', values: "0x30"}
+      - {series: 'kvstore_worker_slots{job="workers",instance="w3"}', values: "9x10 0x20"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w3",workflow="b",outcome="completed"}', values: "0x30"}
+    promql_expr_test:
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreWorkflowUnserved",alertstate="firing"})
+        eval_time: 13m
+        exp_samples: []
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreWorkflowUnserved",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{workflow="a"}', value: 1}
+          - {labels: '{workflow="b"}', value: 1}
+
+  - name: a worker is in trouble
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_stuck_runs_total{job="workers",instance="w1",workflow="a"}', values: "0x20 1x10"}
+      - {series: 'kvstore_worker_leases_lost_total{job="workers",instance="w1"}', values: "0x20 1x10"}
+      - {series: 'kvstore_worker_errors_total{job="workers",instance="w1"}', values: "0x5 0+1x25"}
+      - {series: 'kvstore_worker_abandoned_threads{job="workers",instance="w1"}', values: "0x5 1x25"}
+      - {series: 'kvstore_worker_errors_total{job="workers",instance="w2"}', values: "0 5x30"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreWorkflowStuck|KvstoreWorkerLeaseLost|KvstoreWorkerErrors|KvstoreThreadsAbandoned",alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreWorkflowStuck|KvstoreWorkerLeaseLost|KvstoreWorkerErrors|KvstoreThreadsAbandoned",alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="KvstoreWorkflowStuck"}', value: 1}
+          - {labels: '{alertname="KvstoreWorkerLeaseLost"}', value: 1}
+          - {labels: '{alertname="KvstoreWorkerErrors"}', value: 1}
+          - {labels: '{alertname="KvstoreThreadsAbandoned"}', value: 1}
+
+  - name: workers lack slots or threads, or claim late
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_running{job="full",instance="w1"}', values: "9x30"}
+      - {series: 'kvstore_worker_slots{job="full",instance="w1"}', values: "9x30"}
+      - {series: 'kvstore_worker_running{job="well",instance="w1"}', values: "8x30"}
+      - {series: 'kvstore_worker_slots{job="well",instance="w1"}', values: "9x30"}
+      - {series: 'kvstore_worker_steps_waiting_for_thread{job="threads",instance="w1"}', values: "2x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="late",instance="w1",le="30.0"}', values: "0+1x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="late",instance="w1",le="300.0"}', values: "0+5x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="late",instance="w1",le="+Inf"}', values: "0+5x30"}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname=~"KvstoreWorkersSaturated",alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname=~"KvstoreWorkersSaturated",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="full"}', value: 1}
+          - {labels: '{job="threads"}', value: 1}
+          - {labels: '{job="late"}', value: 1}

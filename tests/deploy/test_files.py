@@ -24,7 +24,8 @@ from kvstore.workflows.metrics import WorkerMetrics
 
 ROOT = Path(__file__).parent.parent.parent
 DEPLOY = ROOT / "deploy"
-ALERTS = (DEPLOY / "prometheus" / "alerts.yml").read_text()
+ALERTS, WORKER_ALERTS = (DEPLOY / "prometheus" / "alerts.yml").read_text().split("  - name: kvstore-workers\n")
+WORKER_ALERT_NAMES = re.findall(r"- alert: (\w+)", WORKER_ALERTS)
 ALERT_NAMES = re.findall(r"- alert: (\w+)", ALERTS)
 DASHBOARDS = sorted((DEPLOY / "grafana" / "dashboards").glob("*.json"))
 METRICS_PAGE = ROOT / "docs" / "metrics.md"
@@ -77,7 +78,7 @@ def test_configuration_and_rules_are_well_formed() -> None:
 def test_each_rule_fires_when_it_should_and_not_before() -> None:
     promtool("test", "rules", "alerts_test.yml")
     tests = (DEPLOY / "prometheus" / "alerts_test.yml").read_text()
-    for name in ALERT_NAMES:
+    for name in ALERT_NAMES + WORKER_ALERT_NAMES:
         assert name in tests or any(re.fullmatch(one, name) for one in re.findall(r'=~"([^"]+)"', tests)), name
 
 
@@ -97,6 +98,12 @@ def test_runbooks_become_links(tmp_path: Path) -> None:
     subprocess.run(shlex.split(command), cwd=tmp_path, check=True)
     links = re.findall(r"^ +runbook_url: https://[\w.]+/alerts\.html#(\w+)$", rules.read_text(), re.MULTILINE)
     assert links == [name.lower() for name in ALERT_NAMES]
+
+
+def test_each_worker_rule_has_a_row_in_the_runbook() -> None:
+    rows = (ROOT / "docs" / "alerts.md").read_text().partition("\n## Workers\n")[2]
+    assert re.findall(r"\| (Kvstore\w+) \|", rows) == WORKER_ALERT_NAMES
+    assert WORKER_ALERTS.count("runbook: docs/alerts.md#workers\n") == len(WORKER_ALERT_NAMES) > 0
 
 
 def test_each_runbook_belongs_to_a_rule() -> None:
@@ -119,7 +126,7 @@ def test_rules_warn_from_where_everything_else_does(alert: str, level: str) -> N
 
 
 def test_rules_ask_for_metrics_that_exist() -> None:
-    asked = set(re.findall(r"kvstore_\w+", ALERTS))
+    asked = set(re.findall(r"kvstore_\w+", ALERTS + WORKER_ALERTS))
     assert asked
     assert asked <= sample_names()
 
