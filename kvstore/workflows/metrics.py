@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 SECONDS = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 5, 30, 300, 3600)
+OUTCOMES = ("completed", "failed", "cancelled", "continued", "paused", "waiting", "released", "lost")
+STEP_OUTCOMES = ("completed", "retried", "failed")
 
 
 class WorkerMetrics:
-    def __init__(self) -> None:
+    """Counters exist at zero where their labels are known, since `increase` cannot see a series' first value."""
+
+    def __init__(self, workflows: Iterable[str] = ()) -> None:
         self.registry = registry = CollectorRegistry()
 
         def counter(name: str, meaning: str, *labels: str) -> Counter:
@@ -43,7 +49,17 @@ class WorkerMetrics:
         self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")
         self.waiting_steps = gauge("steps_waiting_for_thread", "Plain steps that wait for a thread.")
         self.errors = counter("errors", "Failures of the worker's own operations, such as claims and watches.")
+        self._known_steps: set[str] = set()
+        for name in workflows:
+            self.stuck_runs.labels(name)
+            self.limit_arrivals.labels(name)
+            for outcome in OUTCOMES:
+                self.executions.labels(name, outcome)
 
     def record_step(self, name: str, outcome: str, seconds: float) -> None:
+        if name not in self._known_steps:
+            self._known_steps.add(name)
+            for one in STEP_OUTCOMES:
+                self.steps.labels(name, one)
         self.steps.labels(name, outcome).inc()
         self.step_seconds.observe(seconds)

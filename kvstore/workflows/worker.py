@@ -60,7 +60,8 @@ class Worker(Resource[C]):
             raise ValueError(f"lease_ttl must be a positive number of seconds, not {lease_ttl!r}")
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
-        catalog, metrics = _catalog(workflows), WorkerMetrics()
+        catalog = _catalog(workflows)
+        metrics = WorkerMetrics(catalog)
         payloads = Payloads.of(converter, codec)
         for versions in catalog.values():
             for workflow in versions.values():

@@ -14,13 +14,17 @@ __all__ = ["spans"]
 @pytest.mark.slow
 @pytest.mark.asyncio
 async def test_the_traceparent_header_becomes_the_parent(spans):
-    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv, aiohttp.ClientSession() as http:
-        async with Worker(kv, [job]):
-            for run_id, parent in (("valid", PARENT), ("malformed", "00-nonsense")):
-                url, body = f"{cluster.endpoints[0]}/v1/workflows/default", {"name": "job", "id": run_id}
-                async with http.post(url, json=body, headers={"traceparent": parent, "tracestate": "a=1"}) as response:
-                    assert response.status == 201
-                await Workflows(kv).result(run_id, timeout=30)
+    async with (
+        LocalCluster(nodes=1) as cluster,
+        cluster.client() as kv,
+        aiohttp.ClientSession() as http,
+        Worker(kv, [job]),
+    ):
+        for run_id, parent in (("valid", PARENT), ("malformed", "00-nonsense")):
+            url, body = f"{cluster.endpoints[0]}/v1/workflows/default", {"name": "job", "id": run_id}
+            async with http.post(url, json=body, headers={"traceparent": parent, "tracestate": "a=1"}) as response:
+                assert response.status == 201
+            await Workflows(kv).result(run_id, timeout=30)
     parents = {one.attributes["kvstore.run_id"]: one.parent for one in spans.named("run job")}
     assert parents["malformed"] is None
     valid = parents["valid"]

@@ -20,7 +20,10 @@ from prometheus_client.metrics_core import Metric
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.metrics import Metrics
+from kvstore.client import Client
+from kvstore.workflows import Worker
 from kvstore.workflows.metrics import WorkerMetrics
+from tests.workflows.simulated import job
 
 ROOT = Path(__file__).parent.parent.parent
 DEPLOY = ROOT / "deploy"
@@ -39,9 +42,8 @@ def families() -> list[Metric]:
     metrics = Metrics(node="n1", process=True)
     metrics.count_stream("mutate", "OK")
     metrics.count_http(method="GET", route="/v1/kv", status=200, code="OK", seconds=0.01)
-    worker = WorkerMetrics()
+    worker = WorkerMetrics(["order"])
     worker.record_step("charge", "completed", 0.01)
-    worker.executions.labels("order", "completed").inc()
     return [*metrics.registry.collect(), *worker.registry.collect()]
 
 
@@ -129,6 +131,16 @@ def test_rules_ask_for_metrics_that_exist() -> None:
     asked = set(re.findall(r"kvstore_\w+", ALERTS + WORKER_ALERTS))
     assert asked
     assert asked <= sample_names()
+
+
+def test_what_the_worker_rules_count_exists_at_zero() -> None:
+    """Otherwise `increase` would miss the first event."""
+    sample = Worker(Client("127.0.0.1:1"), [job]).metrics.get_sample_value
+    counters = re.findall(r'(kvstore_worker_\w+_total)(?:{outcome="(\w+)"})?(?:\[| )', WORKER_ALERTS)
+    assert counters
+    for name, outcome in counters:
+        labels = {"workflow": "job", "outcome": outcome} if outcome else {"workflow": "job"}
+        assert 0 in (sample(name, labels), sample(name)), name
 
 
 # -- dashboards --------------------------------------------------------------------------------------------------------
