@@ -3,8 +3,8 @@
 A generation has its own nonce, so it shares no idempotency keys and no children with an earlier one.
 
 Invariant: unread signals and a cancellation stay in the inbox, so the transition cannot lose or reorder a message.
-Invariant: while the `leftovers` key exists, the journal, the children's outcomes and the signals listed in `seen`
-           belong to the previous generation. The new one writes nothing until they are gone.
+Invariant: while the `leftovers` key exists, the journal, heartbeats, children's outcomes and the signals listed in
+           `seen` belong to the previous generation. The new one writes nothing until they are gone.
 Invariant: `seen` changes only together with the record.
 """
 
@@ -72,5 +72,5 @@ def continue_run(run: Run, new: Run, arguments: bytes, seen: bytes | None) -> Pl
 
 def leftover_test(keys: RunKeys, seen: bytes | None) -> Callable[[bytes], bool]:
     """Whether a key belongs to the previous generation, given that the `leftovers` key exists."""
-    read = Seen(seen)
-    return lambda key: key.startswith((keys.journal, keys.children)) or (key.startswith(keys.inbox) and key in read)
+    read, prefixes = Seen(seen), (keys.heartbeats, keys.children, keys.journal)
+    return lambda key: key.startswith(prefixes) or (key.startswith(keys.inbox) and key in read)

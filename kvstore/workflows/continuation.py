@@ -54,7 +54,7 @@ async def clear_leftovers(journal: Journal, items: Sequence[Item] | None) -> Seq
         return kept
     if await _get(journal, keys.leftovers) is not None:
         leftover = generations.leftover_test(keys, await _get(journal, keys.seen))
-        cursor: bytes | None = keys.inbox
+        cursor: bytes | None = keys.prefix
         while cursor is not None:
             scan = functools.partial(journal.kv.scan_page, start=cursor, end=prefix_end(keys.journal), limit=BATCH_KEYS)
             page = await journal.persist(scan)

@@ -9,7 +9,7 @@ import pytest
 
 from jepsen import simulate
 from kvstore.client import Put, Timeout, TooLarge, Unavailable
-from kvstore.runs import control, generations, queries
+from kvstore.runs import control, generations, queries, store, transitions
 from kvstore.runs.keys import ROOT, RunKeys
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, PAYLOAD_BYTES_MAX
 from kvstore.runs.records import Entry, encode
@@ -28,6 +28,7 @@ from kvstore.workflows import (
     wait_signal,
     workflow,
 )
+from kvstore.workflows.execution import Execution
 from tests.workflows.driver import driven
 from tests.workflows.simulated import metric, serve, simulated, work
 
@@ -201,6 +202,21 @@ async def test_an_old_child_cannot_answer_for_a_new_one(driver):
     await driver.execute((await driver.journal(run_id))["1.1"].ref, child)
     await driver.execute(run_id, main)
     assert await driver.result(run_id) == "new"
+
+
+@pytest.mark.parametrize("read_by_claim", [False, True])
+@driven
+async def test_the_heartbeat_of_a_failed_step_does_not_outlive_its_generation(driver, read_by_claim):
+    run_id = await driver.start(gather_signals, [])
+    keys = RunKeys(run_id)
+    await driver.kv.put(keys.heartbeat("9"), b"")
+    await driver.signal(run_id, "value", 7)
+    await driver.execute(run_id, gather_signals, once=True)
+    run, plan = transitions.claim(await store.require(driver.kv, run_id), "worker", driver.now())
+    await driver.kv.txn(*plan)
+    items = [item async for item in driver.kv.scan(prefix=keys.prefix)] if read_by_claim else None
+    assert await Execution(driver, {1: gather_signals}, run, items).run() == "waiting"
+    assert await key_names(driver.kv, run_id) == ["input", "journal/1", "record", "seen", "signals", "wake"]
 
 
 @driven
