@@ -1,6 +1,8 @@
 """Cron ticks, including the days on which clocks change."""
 
 from datetime import datetime
+from random import Random
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -29,3 +31,32 @@ def test_bad_expressions_and_zones_are_refused(text):
         Schedule(text)
     with pytest.raises(ValueError, match="unknown time zone"):
         Schedule("* * * * *", text)
+
+
+def ticks_between(schedule, start, end):
+    ticks = []
+    while (start := schedule.after(start)) < end:
+        ticks.append(start)
+    return ticks
+
+
+@pytest.mark.parametrize(
+    "zone", ["America/New_York", "Europe/Dublin", "Australia/Lord_Howe", "America/Santiago", "Antarctica/Troll"]
+)
+def test_a_seconds_field_does_not_change_the_minutes_when_clocks_change(zone):
+    rng, local = Random(zone), ZoneInfo(zone)
+    days = range(1_704_067_200, 1_735_603_200, 86_400)  # 2024
+    offsets = [datetime.fromtimestamp(day, local).utcoffset() for day in days]
+    changes = [day for day, before, after in zip(days, offsets, offsets[1:], strict=False) if before != after]
+    assert len(changes) == 2
+    for day in changes:
+        start, end = day - 86_401, day + 172_799
+        for hour in ("23", "0", "1", "2", "1-3", "*/6"):
+            five = f"{rng.choice(['0', '15', '30,45', '*/30'])} {hour} * * *"
+            field, seconds = rng.choice([("0", [0]), ("59", [59]), ("*/25", [0, 25, 50])])
+            minutes = ticks_between(Schedule(five, zone), start, end)
+            six = Schedule(f"{field} {five}", zone)
+            expected = [minute + second for minute in minutes for second in seconds]
+            assert ticks_between(six, start, end) == expected, (field, five)
+            now = rng.randrange(expected[0], end)
+            assert six.latest(start, now) == max(tick for tick in expected if tick <= now), (field, five)
