@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, rules_of
-from kvstore.workflows import payload
+from kvstore.workflows import payload, wait_for
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.errors import NonDeterminism, is_deliberate
 from kvstore.workflows.scheduler import Scheduler, Unloaded
@@ -61,6 +61,7 @@ class _Branch:
     prefix: str
     calls: int = 0
     tasks: int = 0
+    within: tuple[wait_for.WaitFor, _Branch] | None = None  # if it has no task: the call, and the caller's branch
 
 
 class _Timer(asyncio.TimerHandle):
@@ -100,6 +101,7 @@ class Replay(Scheduler):
         self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
+        self._inline = False  # the next task continues its parent's branch
         self._calls = 0
         self._time = self._began = max(run.continued_at or run.created_at, run.timeout_from or 0)
         self._timed_out = False
@@ -204,11 +206,11 @@ class Replay(Scheduler):
         return any(known is error for known, _ in self._origins)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        parent = self._branch()
-        parent.tasks += 1
-        path = f"{parent.prefix}{parent.tasks}"
+        inline, self._inline = self._inline, False
+        branch = self._branch() if inline else self._fork()
+        self._created -= inline  # the numbers of tasks decide the order of sets
         task = super().create_task(coro, **options)
-        self._branches[task] = _Branch(f"{path if len(path) < POSITION_BYTES_MAX // 2 else digest(self._run, path)}.")
+        self._branches[task] = branch
         return task
 
     def time(self) -> float:
@@ -223,10 +225,34 @@ class Replay(Scheduler):
         timer = _Timer(self.time() + delay, callback, args, self, context)
         timer.future = self.call("sleep", "", max(0.0, delay))
         timer.future.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)
+        if (waiting := wait_for.setting_timer()) is not None:
+            self._number_as_recorded(waiting)
         return timer
 
     def _branch(self) -> _Branch:
-        return self._branches.get(asyncio.current_task(self)) or self._branches[None]
+        task = asyncio.current_task(self)
+        branch = self._branches.get(task) or self._branches[None]
+        while branch.within is not None and not branch.within[0].is_calling():
+            branch = self._branches[task] = branch.within[1]
+        return branch
+
+    def _fork(self) -> _Branch:
+        parent = self._branch()
+        parent.tasks += 1
+        path = f"{parent.prefix}{parent.tasks}"
+        return _Branch(f"{path if len(path) < POSITION_BYTES_MAX // 2 else digest(self._run, path)}.")
+
+    def _number_as_recorded(self, waiting: wait_for.WaitFor) -> None:
+        if wait_for.PATCH not in self._patches:
+            self._patches[wait_for.PATCH] = waiting.starts_task
+            self.decided.append((wait_for.PATCH, waiting.starts_task))
+        if waiting.starts_task:
+            self._inline = not self._patches[wait_for.PATCH]
+        elif self._patches[wait_for.PATCH]:
+            caller, branch = self._branch(), self._fork()
+            branch.within = waiting, caller
+            self._branches[asyncio.current_task(self)] = branch
+            self._created += 1
 
     def _abandon(self, position: str) -> None:
         if (call := self.pending.pop(position, None)) is not None:
@@ -306,14 +332,20 @@ class Replay(Scheduler):
 
     def _failure(self, error: BaseException) -> Failure:
         self.error = error
-        causes = [error, error.__cause__, error.__context__]
-        if isinstance(error, BaseExceptionGroup):
-            causes += error.exceptions
-        for cause in causes:
-            for known, failure in self._origins:
-                if known is cause:
-                    return failure if known is error else Failure.of(error, failure.position)
+        # `except*` raises a new group of the members that remain.
+        origins = {id(part): origin for origin in self._origins for part in _with_members(origin[0])}
+        for cause in (error, error.__cause__, error.__context__, *_with_members(error)):
+            if id(cause) in origins:
+                known, failure = origins[id(cause)]
+                return failure if known is error else Failure.of(error, failure.position)
         return Failure.of(error)
+
+
+def _with_members(error: BaseException) -> list[BaseException]:
+    parts = [error]
+    for part in parts:
+        parts += part.exceptions if isinstance(part, BaseExceptionGroup) else ()
+    return parts
 
 
 def _continuation(error: BaseException) -> Outcome | None:
