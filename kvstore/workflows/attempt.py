@@ -163,7 +163,7 @@ class Attempt:
         return None
 
     async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
-        step, args, kwargs = self._invocation.copy()
+        step, args, kwargs = self._invocation.copy(self._journal.rules)
 
         def call() -> Any:
             self._journal.check_lease()  # another worker may have completed this step

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
 import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from datetime import timedelta
 from types import MethodType
 from typing import (
@@ -26,14 +24,13 @@ from typing import (
     overload,
 )
 
-import msgspec
-
 from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry
 from kvstore.workflows import failures, methods, testing
 from kvstore.workflows.context import CURRENT
+from kvstore.workflows.copies import copy_arguments
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit
@@ -230,17 +227,18 @@ class Step(_Definition, Generic[P, R]):
         if (context := CURRENT.get()) and context.attempt and not self.transactional:
             result = self.function(*args, **kwargs)
             return cast(R, await result if inspect.isawaitable(result) else result)
-        return await self.perform("step", Invocation(self, args, kwargs).copy())
+        rules = running(self._label, ": elsewhere, call its `function` attribute").rules
+        return await self.perform("step", Invocation(self, args, kwargs).copy(rules))
 
     async def perform(self, kind: str, invocation: Invocation) -> R:
-        replay = running(self._label, ": elsewhere, call its `function` attribute")
+        replay = running(self._label)
         try:
             self.signature.check_step(replay.payloads)
         except PayloadError as error:
             replay.refuse(f"{error}. Then retry the run")
         entry = await replay.call(kind, self.name, invocation)
         if entry.status == "failed" and entry.error:
-            raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error), entry)
+            raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error, replay), entry)
         return cast(R, self._result(replay, entry))
 
 
@@ -249,18 +247,8 @@ class Invocation(NamedTuple):
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
 
-    def copy(self) -> Invocation:
-        """A replay skips the step, so the workflow must not see changes that the step makes to its arguments."""
-        return Invocation(self.step, tuple(map(_copy, self.args)), {k: _copy(v) for k, v in self.kwargs.items()})
-
-
-def _copy(value: Any) -> Any:
-    if inspect.iscoroutine(value):
-        raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
-    if isinstance(value, (list, dict, set, tuple, bytearray, msgspec.Struct)) or dataclasses.is_dataclass(value):
-        with suppress(TypeError):  # it contains a resource, such as a connection
-            return copy.deepcopy(value)
-    return value
+    def copy(self, rules: int) -> Invocation:
+        return Invocation(self.step, *copy_arguments(self.args, self.kwargs, rules))
 
 
 class WorkflowOptions(TypedDict, total=False):

@@ -2,24 +2,31 @@
 
 Invariant: workflow code receives the rebuilt exception on the first execution too.
 Invariant: stored data selects only exception classes that are already loaded. It imports nothing, and calls no
-           constructor other than a built-in one.
+           constructor of the application.
+
+Runs under rules 0, and workers of release 0.3.0, read only the outline: the class, and the arguments and attributes as
+untyped MessagePack. Other runs read the snapshot.
 """
 
 from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from kvstore.runs.limits import ERROR_CHARACTERS_MAX
+from kvstore.runs.limits import ERROR_CHARACTERS_MAX, PAYLOAD_BYTES_MAX
 from kvstore.runs.records import Failure
-from kvstore.workflows import payload
-from kvstore.workflows.errors import PayloadError
+from kvstore.workflows import exception_snapshots
+from kvstore.workflows.exception_snapshots import Snapshot
+
+if TYPE_CHECKING:
+    from kvstore.workflows.replay import Replay
 
 FIELDS_MAX = 32
 FIELD_BYTES_MAX = 4_096
+_UNREADABLE = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
 _SLOTS = ("errno", "strerror", "filename", "name")  # attributes of built-in exceptions outside __dict__
 
 
@@ -27,10 +34,11 @@ class _Stored(msgspec.Struct):
     classes: list[tuple[str, str]] = []  # module and qualified name, most general first
     args: list[Any] | None = None
     attributes: dict[str, Any] = {}
+    snapshot: bytes | None = None  # empty if the exception is too large
+    differs: bool = False  # the snapshot has more than the outline
 
 
 def store(error: Exception) -> bytes:
-    """Arguments and attributes that are large, or are not payloads, are left out."""
     classes = [(one.__module__, one.__qualname__) for one in type(error).__mro__[::-1] if issubclass(one, Exception)]
     fields = dict(list(vars(error).items())[:FIELDS_MAX])
     for name in _SLOTS:
@@ -38,14 +46,48 @@ def store(error: Exception) -> bytes:
             if (value := getattr(error, name)) is not None:
                 fields[name] = value
     attributes = {name: value for name, value in fields.items() if _fits(value)}
-    return payload.encode(_Stored(classes, list(error.args) if _fits(error.args) else None, attributes))
+    stored = _Stored(classes, list(error.args) if _fits(error.args) else None, attributes, b"", True)
+    with suppress(Exception):  # the exception's own code may raise
+        snapshot = msgspec.msgpack.encode(exception_snapshots.take(error))
+        if len(snapshot) + len(msgspec.msgpack.encode(stored)) < PAYLOAD_BYTES_MAX:
+            stored.snapshot, stored.differs = snapshot, not _is_complete(stored, error)
+    return msgspec.msgpack.encode(stored)
 
 
-def rebuild(data: bytes | None, failure: Failure) -> Exception:
+def rebuild(data: bytes | None, failure: Failure, replay: Replay | None = None) -> Exception:
+    """Without `replay`, the result is that of rules 0."""
+    stored, snapshot = _Stored(), None
+    with suppress(*_UNREADABLE):
+        stored = msgspec.msgpack.decode(data or b"", type=_Stored)
+    if replay is None or not replay.rules or (stored.classes and stored.snapshot is None):
+        return _from_outline(stored, failure)
+    with suppress(*_UNREADABLE):
+        snapshot = msgspec.msgpack.decode(stored.snapshot or b"", type=Snapshot)
+    if stored.differs:
+        replay.require_rules("a step raised an exception that older workers restore differently")
+    if snapshot is None:
+        replay.refuse(f"a step's {failure.type} is too large to store, or is damaged: cancel the run")
+    return cast(Exception, exception_snapshots.restore(snapshot))
+
+
+def _is_complete(outline: _Stored, error: Exception) -> bool:
+    fields = exception_snapshots.fields_of(error)
+    return (
+        outline.args is not None
+        and exception_snapshots.cause_of(error) is None
+        and all(name in outline.attributes and not name.startswith("__") for name in fields)
+        and _is_untyped([*outline.args, *fields.values()])
+    )
+
+
+def _is_untyped(value: Any) -> bool:
+    if type(value) in (list, dict):
+        return all(map(_is_untyped, value if type(value) is list else [*value, *value.values()]))
+    return type(value) in (type(None), bool, int, float, str, bytes)
+
+
+def _from_outline(stored: _Stored, failure: Failure) -> Exception:
     """If the class is not loaded, or cannot reproduce the message, the result has a subclass of the same name."""
-    stored = _Stored()
-    with suppress(PayloadError):
-        stored = payload.decode(data or b"", _Stored)
     known: list[type[Exception]] = [Exception]
     for module, name in stored.classes:
         if (found := _find(module, name, known)) is not None:
@@ -62,10 +104,10 @@ def rebuild(data: bytes | None, failure: Failure) -> Exception:
 
 def _fits(value: object) -> bool:
     try:
-        payload.decode(payload.encode(value, limit=FIELD_BYTES_MAX))
-    except PayloadError:
+        msgspec.msgpack.decode(data := msgspec.msgpack.encode(value))
+    except Exception:
         return False
-    return True
+    return len(data) <= FIELD_BYTES_MAX
 
 
 def _find(module: str, name: str, bases: list[type[Exception]]) -> type[Exception] | None:

@@ -13,6 +13,7 @@ from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import PUBLISHED_BYTES_MAX
 from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT
+from kvstore.workflows.copies import shared_under_rules_0
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.replay import ContinueAsNew, running
@@ -131,6 +132,9 @@ def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None
         raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
     # Report wrong arguments now, rather than when the compensation is needed.
     inspect.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
-    invocation = Invocation(undo, args, kwargs).copy()
+    replay = running("compensate()")
+    invocation = Invocation(undo, args, kwargs).copy(replay.rules)
+    if replay.rules and not replay.required and shared_under_rules_0([*args, *kwargs.values()]):
+        replay.require_rules("a compensation has a copy of an object that older workers share")
     variables = copy_context()
-    running("compensate()").compensations.append(lambda: within(variables, undo.perform("compensation", invocation)))
+    replay.compensations.append(lambda: within(variables, undo.perform("compensation", invocation)))

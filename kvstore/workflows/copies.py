@@ -1,0 +1,148 @@
+"""Copies the arguments of a step. A replay skips the step, so the workflow must not see the changes that it makes.
+
+Invariant: a resource is never copied, not even in part: two copies of a pool would lend out the same connection.
+           Containers and declared data classes are copied around their resources. Any other object that holds one is
+           itself a resource.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import datetime
+import enum
+import gc
+import inspect
+import io
+import logging
+import types
+from collections import ChainMap, UserDict, UserList, deque
+from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from kvstore.workflows.unstored import Unstored
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_CONSTANTS = (
+    *(type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType, logging.Logger, enum.Enum),
+    *(datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo, Decimal, UUID, PurePath),
+    BaseException,  # deepcopy would call its constructor with the wrong arguments
+)
+_CONTAINERS = (list, tuple, dict, set, frozenset, deque, ChainMap, UserDict, UserList, types.SimpleNamespace)
+_DECLARATIONS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__", "__struct_fields__", "_fields")
+_RESOURCE_PACKAGES = frozenset({"asyncio", "_asyncio", "concurrent", "multiprocessing", "queue", "threading"})
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+def copy_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], rules: int) -> Arguments:
+    values = (*args, *kwargs.values())
+    if all(type(value) in _SCALARS for value in values):
+        return args, kwargs
+    if any(map(inspect.iscoroutine, values)):
+        raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
+    one = _Copier(values).copy if rules else _copy_under_rules_0
+    return tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
+
+
+def shared_under_rules_0(values: Iterable[Any]) -> bool:
+    """Whether release 0.3.0 would pass on one of the values, where the current rules copy it."""
+    return any(_copy_under_rules_0(one) is one and _Copier([one]).copy(one) is not one for one in values)
+
+
+def declares_fields(kind: type) -> bool:
+    """Whether this is a dataclass, a named tuple, or a class of attrs, pydantic or msgspec."""
+    return any(hasattr(kind, name) for name in _DECLARATIONS)
+
+
+def _copy_under_rules_0(value: Any) -> Any:
+    if isinstance(value, (list, dict, set, tuple, bytearray, msgspec.Struct)) or dataclasses.is_dataclass(value):
+        with suppress(TypeError):
+            return copy.deepcopy(value)
+    return value
+
+
+def _is_constant(kind: type) -> bool:
+    return kind is object or issubclass(kind, _CONSTANTS)  # a bare object is a sentinel
+
+
+def _is_resource(kind: type) -> bool:
+    """`deepcopy` accepts some resources, such as an asyncio lock or a client that has not connected yet."""
+    if kind in (io.BytesIO, io.StringIO):
+        return False
+    if any(hasattr(kind, name) for name in ("__enter__", "__aenter__", "__del__")):
+        return True
+    return any(str(one.__module__).partition(".")[0] in _RESOURCE_PACKAGES for one in kind.__mro__)
+
+
+def _parts(value: Any) -> list[Any]:
+    if issubclass(type(value), msgspec.Struct):  # it may be hidden from the garbage collector
+        return [getattr(value, name, None) for name in value.__struct_fields__]
+    return gc.get_referents(value)
+
+
+class _Copier:
+    """`deepcopy`, with a memo in which each object that must be shared is its own copy."""
+
+    def __init__(self, values: Iterable[Any]) -> None:
+        self._memo: dict[int, Any] = {}
+        self._found: dict[int, Any] = {}  # containers and declared data classes, each before its parts
+        self._leaves: dict[int, Any] = {}  # the other objects to copy
+        self._plain: set[int] = set()  # known to hold no resource
+        stack = list(values)
+        while stack:
+            kind = type(value := stack.pop())
+            if kind in _SCALARS or id(value) in self._found or id(value) in self._memo:
+                continue
+            if kind is Unstored:
+                value.refuse()
+            if _is_constant(kind):
+                self._memo[id(value)] = value
+            elif issubclass(kind, _CONTAINERS) or declares_fields(kind):
+                self._found[id(value)] = value
+                stack += _parts(value)
+            elif hasattr(kind, "__deepcopy__") or not self._holds_resource(value):
+                self._leaves[id(value)] = value
+            else:
+                self._memo[id(value)] = value
+
+    def copy(self, value: Any) -> Any:
+        if not self._try(value):
+            # Share only the innermost parts that cannot be copied.
+            for part in (*self._leaves.values(), *reversed(self._found.values())):
+                if not self._try(part):
+                    self._memo[id(part)] = part
+        return self._memo.get(id(value), value)
+
+    def _try(self, value: Any) -> bool:
+        size = len(self._memo)
+        try:
+            copy.deepcopy(value, self._memo)
+        except Exception:
+            while len(self._memo) > size:  # half-built copies
+                self._memo.popitem()
+            return False
+        return True
+
+    def _holds_resource(self, value: Any) -> bool:
+        stack, seen, constants = [value], set[int](), {}
+        while stack:
+            kind = type(part := stack.pop())
+            if kind in _SCALARS or id(part) in seen or id(part) in self._plain:
+                continue
+            seen.add(id(part))
+            if _is_constant(kind):
+                constants[id(part)] = part
+            elif not hasattr(kind, "__deepcopy__") or declares_fields(kind):
+                if _is_resource(kind):
+                    return True
+                stack += _parts(part)
+        self._plain |= seen
+        self._memo.update(constants)
+        return False
