@@ -10,6 +10,7 @@ import asyncio
 import functools
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -22,13 +23,18 @@ from kvstore.runs.rules import RULES
 from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import UnreadableRecord, WorkflowError
-from kvstore.workflows.payload import Payloads
+from kvstore.workflows.journal import Journal
+from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.replay import Replay
+from kvstore.workflows.supervisor import Supervisor
+from kvstore.workflows.watchdog import RunStuck
+from kvstore.workflows.worker_membership import Settings
 from kvstore.workflows.worker_runner import Catalog
 
 PROBLEMS_MAX = 10_000
 REASON_CHARACTERS_MAX = 1_000
 READS_MAX = 3
+STUCK_MAX = 3  # runs of one version, each of which takes seconds
 _ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
 
 Kind = Literal["pause", "fail", "missing"]
@@ -61,8 +67,14 @@ class _Rehearsal(Replay):
         return True
 
 
-async def check_runs(
-    kv: Client, catalog: Catalog, payloads: Payloads, on_problem: Callable[[RunProblem], object] | None
+async def check_runs(kv: Client, settings: Settings, on_problem: Callable[[RunProblem], object] | None) -> CheckReport:
+    with closing(Supervisor(1, settings.lease_ttl, WorkerMetrics())) as supervisor:
+        supervisor.start()
+        return await _report(kv, _Checker(kv, settings, supervisor), settings.catalog, on_problem)
+
+
+async def _report(
+    kv: Client, checker: _Checker, catalog: Catalog, on_problem: Callable[[RunProblem], object] | None
 ) -> CheckReport:
     report = CheckReport()
     # A worker that serves some of these workflows is probably the one being replaced.
@@ -71,7 +83,7 @@ async def check_runs(
     async for run in _unfinished(kv):
         finding: Finding | None
         if run.name in catalog:
-            finding = await _check(kv, catalog, payloads, run)
+            finding = await checker.check(run)
         elif run.name in replaced:
             finding = "missing", f"workflow {run.name!r} is not defined, although the current workers serve it"
         else:
@@ -100,56 +112,66 @@ async def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
             return
 
 
-async def _check(kv: Client, catalog: Catalog, payloads: Payloads, run: RunInfo) -> Finding | None:
-    """A worker may write between two pages of the journal, so a finding counts once a second read agrees."""
-    keys, finding, seen = RunKeys(run.id), None, 0
-    for _ in range(READS_MAX):
-        items = [item async for item in store.scan(kv, keys.prefix, start=keys.input)]
-        previous, seen = seen, max((item.mod_revision for item in items), default=0)
-        if seen == previous:
-            break
-        try:
-            finding = await _examine(catalog, payloads, keys, items)
-        except (WorkflowError, UnreadableRecord) as error:
-            finding = "pause", str(error)
-        if finding is None:
-            break
-    return finding
+class _Checker:
+    def __init__(self, kv: Client, settings: Settings, supervisor: Supervisor) -> None:
+        self._kv = kv
+        self._settings = settings
+        self._supervisor = supervisor
+        self._stuck: Counter[Workflow[..., Any]] = Counter()
 
-
-async def _examine(catalog: Catalog, payloads: Payloads, keys: RunKeys, items: list[Item]) -> Finding | None:
-    run = next((decode(Run, item.value) for item in items if item.key == keys.record), None)
-    if run is None or run.status in FINISHED or not (versions := catalog.get(run.name)):
-        return None
-    if (workflow := versions.get(max(versions) if run.version is None else run.version)) is None:
-        return "missing", f"version {run.version} of workflow {run.name!r} is not defined"
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[Finding | None] = loop.create_future()
-
-    def outside_task() -> None:
-        if not done.cancelled():
+    async def check(self, run: RunInfo) -> Finding | None:
+        """A worker may write between two pages of the journal, so a finding counts once a second read agrees."""
+        keys, finding, seen = RunKeys(run.id), None, 0
+        for _ in range(READS_MAX):
+            items = [item async for item in store.scan(self._kv, keys.prefix, start=keys.input)]
+            previous, seen = seen, max((item.mod_revision for item in items), default=0)
+            if seen == previous:
+                break
             try:
-                done.set_result(_replay(workflow, payloads, run, store.Contents.of(keys, items)))
-            except Exception as error:
-                done.set_exception(error)
+                finding = await self._examine(keys, items)
+            except (WorkflowError, UnreadableRecord) as error:
+                finding = "pause", str(error)
+            if finding is None:
+                break
+        return finding
 
-    loop.call_soon(outside_task)
-    return await done
-
-
-def _replay(workflow: Workflow[..., Any], payloads: Payloads, run: Run, contents: store.Contents) -> Finding | None:
-    journal = contents.journal
-    replay = _Rehearsal(run, journal, payloads)  # type: ignore[abstract]  # a loop without I/O
-    if replay.rules > RULES:
-        return "pause", "the run needs a newer release"
-    replay.pauses_on_error = workflow.on_error == "pause"
-    try:
-        replay.start(functools.partial(workflow.execute, contents.input or b""))
-        if replay.error is None or any(one.kind in _ENDINGS for one in journal.values()):
+    async def _examine(self, keys: RunKeys, items: list[Item]) -> Finding | None:
+        run = next((decode(Run, item.value) for item in items if item.key == keys.record), None)
+        if run is None or run.status in FINISHED or not (versions := self._settings.catalog.get(run.name)):
             return None
-        if replay.is_journalled(replay.error):
-            return None  # the call failed under the code that is deployed
-        failure = Failure.of(replay.error)
-        return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
-    finally:
-        replay.discard()
+        if (workflow := versions.get(max(versions) if run.version is None else run.version)) is None:
+            return "missing", f"version {run.version} of workflow {run.name!r} is not defined"
+        if self._stuck[workflow] >= STUCK_MAX:
+            return "pause", f"presumably: it was not replayed, because this code got stuck in {STUCK_MAX} other runs"
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[Finding | None] = loop.create_future()
+
+        def outside_task() -> None:
+            if not done.cancelled():
+                try:
+                    done.set_result(self._replay(workflow, run, store.Contents.of(keys, items)))
+                except Exception as error:
+                    self._stuck[workflow] += isinstance(error, RunStuck)
+                    done.set_exception(error)
+
+        loop.call_soon(outside_task)
+        return await done
+
+    def _replay(self, workflow: Workflow[..., Any], run: Run, contents: store.Contents) -> Finding | None:
+        entries, payloads = contents.journal, self._settings.payloads
+        replay = _Rehearsal(run, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
+        if replay.rules > RULES:
+            return "pause", "the run needs a newer release"
+        replay.pauses_on_error = workflow.on_error == "pause"
+        # The watchdog writes only after a lease is lost, and this journal has none to lose.
+        replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
+        try:
+            replay.start(functools.partial(workflow.execute, contents.input or b""))
+            if replay.error is None or any(one.kind in _ENDINGS for one in entries.values()):
+                return None
+            if replay.is_journalled(replay.error):
+                return None  # the call failed under the code that is deployed
+            failure = Failure.of(replay.error)
+            return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
+        finally:
+            replay.discard()

@@ -101,7 +101,7 @@ class Worker(Resource[C]):
 
         Call it without starting the worker. It runs no step and needs only a read grant.
         """
-        return await check_runs(kv, self._settings.catalog, self._settings.payloads, on_problem)
+        return await check_runs(kv, self._settings, on_problem)
 
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:

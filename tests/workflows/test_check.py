@@ -13,8 +13,6 @@ def deployed(change=None, **options):
         if change == "raise":
             raise KeyError("bug")
         await (sleep(0) if change == "calls" else work(0))
-        while change == "loop":
-            pass
         await wait_signal("go")
 
     return order
