@@ -11,8 +11,9 @@ from kvstore.runs.records import Run, try_decode
 from kvstore.runs.store import Store
 from kvstore.runs.views import RunPage
 
-QUEUES_MAX = 100  # per partition: one for each name and version that has due keys
+QUEUES_MAX = 100  # per index: one for each name and version that has keys in it
 PAUSED_MAX = 100
+_INDEXES = (b"due", b"first", b"future")
 
 
 class Backlog(NamedTuple):
@@ -22,17 +23,18 @@ class Backlog(NamedTuple):
 
 
 async def survey(store: Store) -> Backlog:
+    indexes = [b"%s%02d/%s/" % (ROOT, partition, name) for partition in range(PARTITIONS) for name in _INDEXES]
     paused, workers, queues = await asyncio.gather(
         queries.list_runs(store, status="paused", limit=PAUSED_MAX),
         queries.workers(store),
-        asyncio.gather(*(_first_due(store, partition) for partition in range(PARTITIONS))),
+        asyncio.gather(*(_first_due(store, prefix) for prefix in indexes)),
     )
     served = frozenset(name for info in workers.values() for name in info.workflows)
     return Backlog(paused, [run for runs in queues for run in runs], served)
 
 
-async def _first_due(store: Store, partition: int) -> list[Run]:
-    prefix, runs = b"%s%02d/due/" % (ROOT, partition), []
+async def _first_due(store: Store, prefix: bytes) -> list[Run]:
+    runs = []
     start: bytes | None = prefix
     end = prefix_end(prefix)
     for _ in range(QUEUES_MAX):

@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.meta.policy import Grant
@@ -17,9 +18,10 @@ from tests.service.secured import CREDENTIALS, credential, secured, token
 from tests.workflows.simulated import job, simulated
 
 
-async def store(kv, run_id, name, age, *, version=None, paused=False):
+async def store(kv, run_id, name, age, *, version=None, priority=0, paused=False):
     now = int((kv.time() - age) * 1000)
-    await kv.txn(*transitions.create(transitions.new_run(run_id, name, nonce="n", now=now, version=version), b"\x90"))
+    new = replace(transitions.new_run(run_id, name, nonce="n", now=now, version=version), priority=priority)
+    await kv.txn(*transitions.create(new, b"\x90"))
     if paused:
         run = (await require(kv, run_id)).run
         await kv.txn([], transitions.move(run, transitions.with_status(run, "paused", now, error=Failure("E", ""))))
@@ -41,12 +43,13 @@ async def test_paused_unserved_and_late_runs(cluster, kv, runs):
         assert await findings() == {}
         assert len((await backlog.survey(kv)).oldest) <= 16 + 2  # one key of each queue is read
         await store(kv, "1", "gone\x1b", 120)
+        await store(kv, "urgent", "ranked", 120, priority=5)
         await store(kv, "2", "job", 600, version=3)
         await store(kv, "3", "broken", 0, paused=True)
         found = await findings()
     assert found.pop("runs_paused") == "keyspace default has 1 paused run, of 'broken'"
     assert {check: what.partition(" in ")[0] for check, what in found.items()} == {
-        "runs_unserved": r"runs of 'gone\x1b'",
+        "runs_unserved": r"runs of 'gone\x1b', 'ranked'",
         "runs_late": "runs of 'job'",
     }
 

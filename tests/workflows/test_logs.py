@@ -21,7 +21,7 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.worker_recovery import CRASHES_MAX
 from tests.workflows.driver import driven
-from tests.workflows.simulated import job, reach, simulated
+from tests.workflows.simulated import job, reach, simulated, work
 
 
 @pytest.fixture(autouse=True)
@@ -155,6 +155,28 @@ async def test_the_logger_logs_each_line_once(driver, caplog):
     begin, inside, *_ = lines(caplog)
     assert (begin.run_id, begin.workflow, begin.funcName, hasattr(begin, "step")) == (run.id, "order", "order", False)
     assert (inside.run_id, inside.step, inside.attempt, inside.amount) == (run.id, "charge", 1, 5)
+
+
+@pytest.mark.parametrize("on_error", ["fail", "pause"])
+@driven
+async def test_code_that_a_retry_reaches_for_the_first_time_is_logged(driver, caplog, on_error):
+    bugs = [KeyError("price")]
+
+    @workflow(on_error=on_error)
+    async def order():
+        current().logger.info("begin")
+        await work(0)
+        if bugs:
+            raise bugs.pop()
+        current().logger.info("priced")
+        await sleep(60)
+
+    run_id = await driver.start(order)
+    stopped = await driver.execute(run_id, order)
+    await driver.retry(run_id)
+    assert (await driver.execute(run_id, order)).status == "completed"
+    assert [one.message for one in lines(caplog)] == ["begin", "priced"]
+    assert failures(caplog) == [("ERROR", stopped.status, None, None, "KeyError")]
 
 
 def test_the_logger_is_not_silent_in_a_new_generation(caplog):
