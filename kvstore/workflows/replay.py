@@ -116,7 +116,12 @@ class Replay(Scheduler):
             self._main = self.create_task(self._supervise(body))
             self._branches[self._main] = _Branch("")
             self.run_ready()
-        for entry in sorted((one for one in self._unreached.values() if one.order), key=lambda one: one.order):
+        seen = sorted((one for one in self._unreached.values() if one.order), key=lambda one: one.order)
+        # A retry executes the code after the journal's end anew: it failed there, and may since have been corrected.
+        retried = bool(seen) and (seen[-1].finished_at or 0) < (self._run.retried_at or 0)
+        anew = seen[-1] if retried and len(seen) == len(self._unreached) else None
+        for entry in seen:
+            self._repeating = entry is not anew
             self.deliver(entry)
         if self._unreached:
             raise self._missing(next(iter(self._unreached.values())))
@@ -308,7 +313,7 @@ class Replay(Scheduler):
             try:
                 await self.create_future()
             finally:
-                self.held = None
+                self.held = self.error = None
             raise
 
     def _is_ending(self) -> bool:
