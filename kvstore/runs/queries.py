@@ -16,6 +16,7 @@ from kvstore.operations import Item
 from kvstore.runs import envelope
 from kvstore.runs import keys as layout
 from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
@@ -27,6 +28,7 @@ from kvstore.runs.transitions import index_keys
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
 
 DESCRIBE_BYTES_MAX = 4 * MIB  # each of the journal, the inbox and the published values
+SLOT_HOLDERS_MAX = 10
 LIST_ROUNDS_MAX = 4
 ROUND_KEYS = 64  # per partition
 
@@ -58,6 +60,7 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
             for key in sorted(published)
             if (name := layout.unescape(key.removeprefix(keys.publications)))
         },
+        slot_holders=await _slot_holders(store, run),
         cancel_requested=any(message.kind == "cancel" for message in inbox.values()),
         timeline=_timeline(journal.values(), decode),
         signals=[
@@ -97,6 +100,14 @@ async def _read(
     items.sort(key=lambda item: item.create_revision)
     records = {item.key: record for item in items if (record := try_decode(kind, item.value))}
     return records, size <= DESCRIBE_BYTES_MAX and len(records) == len(items)
+
+
+async def _slot_holders(store: Store, run: Run) -> list[str]:
+    if run.ticket is None or run.ticket.state != "waiting" or not run.waiting_for.startswith("concurrency"):
+        return []
+    slots = Gate(run.name, run.ticket.gate).slots
+    page = await store.scan_page(start=slots, end=prefix_end(slots), limit=SLOT_HOLDERS_MAX, reverse=False)
+    return [run_id for item in page.items if (run_id := layout.unescape(item.key.removeprefix(slots)))]
 
 
 def _timeline(journal: Iterable[Entry], decode: Callable[[bytes | None], Any]) -> list[TimelineEntry]:

@@ -34,6 +34,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     error: Failure | None
     tags: dict[str, str] = {}
     generation: int = 0  # how often the run has continued as new
+    priority: int = 0
 
 
 class TimelineEntry(msgspec.Struct, kw_only=True):
@@ -64,6 +65,7 @@ class RunDetail(RunInfo, kw_only=True):
     result: Any = None
     published: dict[str, Any] = {}
     cancel_requested: bool = False
+    slot_holders: list[str] = []  # while it waits for a concurrency limit: some of the runs that hold the slots
     timeline: list[TimelineEntry] = []
     signals: list[SignalInfo] = []
     truncated: bool = False  # entries, signals or published values were left out, because of their size or damage
@@ -96,6 +98,7 @@ def info_of(run: Run) -> RunInfo:
         error=run.error,
         tags=run.tags,
         generation=run.generation,
+        priority=run.priority,
     )
 
 

@@ -76,7 +76,7 @@ function stopPollingRuns() {
 
 function runActivity(run) {
   if (run.error) return errorText(run.error);
-  if (run.status === "pending") return "waiting for a worker";
+  if (run.status === "pending" && !run.waiting_for) return "waiting for a worker";
   if (run.status === "running") return `on ${run.worker}`;
   return [run.waiting_for, run.due_at && `until ${dateTime(run.due_at)}`].filter(Boolean).join(" ");
 }
