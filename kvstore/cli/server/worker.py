@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import os
-import signal
 import sys
-import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import click
@@ -23,11 +20,10 @@ from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
 from kvstore.cli.server.worker_check import check_deployment
 from kvstore.cli.server.worker_modules import load_object, load_workflows
+from kvstore.cli.server.worker_process import WorkerProcess
 from kvstore.cli.target import new_event_loop, target_of, target_options
-from kvstore.client import Client
+from kvstore.client import forks
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
-
-EXIT_SECONDS = 1.0
 
 log = logging.getLogger("kvstore.workflows.worker")
 
@@ -92,37 +88,13 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
                 return runner.run(check_deployment(kv, instance, as_json=target.json))
             if metrics_listen is not None:
                 stack.enter_context(_metrics_server(metrics_listen, instance.metrics))
-            stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).run(_serve(kv, instance))
-            _limit_exit()
+            loop = stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).get_loop()
+            if code := WorkerProcess(loop, instance, options["lease_ttl"], options["shutdown_timeout"]).run(kv):
+                sys.exit(code)
     except (KVError, failure.CommandFailed) as error:
         failed = failure.from_error(error) if isinstance(error, KVError) else error
         click.echo(failed.line().replace("kvctl", "kvstore worker", 1), err=True)
         sys.exit(failed.exit_code)
-
-
-async def _serve(kv: Client, instance: Worker[Client]) -> None:
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
-    assert task is not None
-    first, second = loop.create_future(), loop.create_future()
-    started = False
-
-    def on_signal() -> None:
-        if not started:
-            task.cancel()
-        elif not second.done():
-            (second if first.done() else first).set_result(None)
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        with suppress(NotImplementedError):  # on Windows, asyncio cancels this task on Ctrl-C
-            loop.add_signal_handler(number, on_signal)
-    with suppress(asyncio.CancelledError):
-        async with kv, instance:
-            started = True
-            await first
-            log.info("stopping after the steps in progress")
-            # A cancellation inside the block would begin the wait for the steps, so it must come after this point.
-            second.add_done_callback(lambda _: task.cancel())
-    log.info("stopped")
 
 
 @contextmanager
@@ -133,23 +105,10 @@ def _metrics_server(address: str, registry: CollectorRegistry) -> Iterator[None]
         server, _ = start_http_server(port, host, registry)
     except (StartRefused, OSError, UnicodeError) as error:
         raise click.BadParameter(str(error), param_hint="--metrics-listen") from None
+    forks.track(server.socket)  # a step's child must not keep the port
     log.info("serving metrics at http://%s:%d/metrics", address.rpartition(":")[0], server.server_port)
     with server:
         try:
             yield
         finally:
             server.shutdown()
-
-
-def _limit_exit() -> None:
-    """Python waits for all threads at exit, and the thread of an abandoned step cannot be interrupted."""
-
-    def force() -> None:
-        if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
-            with suppress(OSError, ValueError):
-                sys.stdout.flush()
-            os._exit(0)
-
-    timer = threading.Timer(EXIT_SECONDS, force)
-    timer.daemon = True
-    timer.start()
