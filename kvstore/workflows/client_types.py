@@ -1,18 +1,20 @@
 """The static types of `start`, `start_in` and `result`, which depend on both the client and the workflow.
 
-Nothing here has an effect at run time.
+A ParamSpec cannot be followed by the options, and a TypeVarTuple gives a literal such as `{"a": 1}` no expected type,
+so `start` has an overload with each. Nothing here has an effect at run time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine, Mapping
-from typing import Any, Generic, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
 from kvstore.recipes.bridge import Recipe
-from kvstore.workflows.definitions import Duration
+from kvstore.workflows.definitions import Duration, Workflow
 
 Args = TypeVarTuple("Args")
+P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 Async = TypeVar("Async", covariant=True)
@@ -31,24 +33,24 @@ class Options(TypedDict, total=False):
     tags: Mapping[str, str] | None
 
 
-class Startable(Protocol[*Args, R_co]):
-    """A Workflow, by its positional parameters: a ParamSpec could not be followed by the options."""
-
-    version: int
-
-    def __call__(self, *args: *Args) -> Awaitable[R_co]: ...
-
-
 class _Start(Protocol):
     @overload
-    def __call__(self, workflow: Startable[*Args, R], *args: *Args, **options: Unpack[Options]) -> Later[RunId[R]]: ...
+    def __call__(
+        self, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
+    ) -> Later[RunId[R]]: ...
+    @overload
+    def __call__(self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Later[RunId[R]]: ...
     @overload
     def __call__(self, workflow: str, *args: Any, **options: Unpack[Options]) -> Later[str]: ...
 
 
 class _SyncStart(Protocol):
     @overload
-    def __call__(self, workflow: Startable[*Args, R], *args: *Args, **options: Unpack[Options]) -> RunId[R]: ...
+    def __call__(
+        self, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
+    ) -> RunId[R]: ...
+    @overload
+    def __call__(self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> RunId[R]: ...
     @overload
     def __call__(self, workflow: str, *args: Any, **options: Unpack[Options]) -> str: ...
 
@@ -56,14 +58,22 @@ class _SyncStart(Protocol):
 class _StartIn(Protocol):
     @overload
     def __call__(
-        self, txn: Transaction, workflow: Startable[*Args, R], *args: *Args, **options: Unpack[Options]
+        self, txn: Transaction, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> Later[RunId[R]]: ...
     @overload
     def __call__(
-        self, txn: SyncTransaction, workflow: Startable[*Args, R], *args: *Args, **options: Unpack[Options]
+        self, txn: SyncTransaction, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> RunId[R]: ...
     @overload
+    def __call__(
+        self, txn: Transaction, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Later[RunId[R]]: ...
+    @overload
     def __call__(self, txn: Transaction, workflow: str, *args: Any, **options: Unpack[Options]) -> Later[str]: ...
+    @overload
+    def __call__(
+        self, txn: SyncTransaction, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> RunId[R]: ...
     @overload
     def __call__(self, txn: SyncTransaction, workflow: str, *args: Any, **options: Unpack[Options]) -> str: ...
 

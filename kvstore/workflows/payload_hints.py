@@ -55,7 +55,7 @@ def is_record(kind: Any) -> bool:
 
 def is_abstract(kind: type) -> bool:
     """Whether a value with this hint may well belong to another class, which can be stored."""
-    derived = type.__subclasses__(kind)
+    derived: list[type] = type.__subclasses__(kind)
     return isinstance(kind, ABCMeta) or any(is_record(one) or is_abstract(one) for one in derived)
 
 
@@ -114,7 +114,7 @@ def fields(hint: Any) -> dict[str, Any]:
     """The hints of a class's fields."""
     kind = class_of(hint)
     if is_model(kind):
-        declared = kind.__pydantic_fields__ if dataclasses.is_dataclass(kind) else kind.model_fields
+        declared = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
         hints = {name: field.annotation for name, field in declared.items()}
     else:
         hints = typing.get_type_hints(kind, include_extras=True)

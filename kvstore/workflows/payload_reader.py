@@ -114,12 +114,14 @@ class Reader(NamedTuple):
             with suppress(Exception):
                 found = inner._read_fields(value, hint)
                 if dataclasses.is_dataclass(kind):
-                    if len(found) == len(hints.field_names(kind)):
+                    if len(found) == len(hints.fields(hint)):
                         return _assemble(kind, found, hooks=False)
                 elif all(name in found or not field.is_required() for name, field in kind.model_fields.items()):
                     extra = {key: _strip(one) for key, one in value.items() if key not in found}
                     extra = extra if config.get("extra") == "allow" else {}
-                    return kind.model_construct({*found, *extra} - {*node.note.unset}, **found, **extra)
+                    model = kind.model_construct({*found, *extra} - {*node.note.unset}, **found, **extra)
+                    vars(model).update(found)  # one field's alias may be another's name
+                    return model
         return _validate(_strip(node), hint)
 
     def _choose(self, node: Any, members: tuple[Any, ...]) -> Any:

@@ -37,7 +37,8 @@ class Writer:
         return envelope.join(body, envelope.pack(self._notes) if self._notes else b"")
 
     def _visit(self, value: Any) -> Any:
-        kind, place = type(value), self._count
+        kind: Any = type(value)
+        place = self._count
         self._count += 1
         if kind in _PLAIN:
             return value
@@ -116,7 +117,8 @@ def _names(kind: type) -> tuple[str, ...]:
 
 
 def _fields(record: Any) -> dict[str, Any]:
-    values = ((name, getattr(record, name, msgspec.UNSET)) for name in field_names(type(record)))
+    kind: Any = type(record)
+    values = ((name, getattr(record, name, msgspec.UNSET)) for name in field_names(kind))
     return {name: value for name, value in values if value is not msgspec.UNSET}
 
 

@@ -107,6 +107,11 @@ class Order(pydantic.BaseModel):
         return euros * 100
 
 
+class Swapped(pydantic.BaseModel):
+    a: int = pydantic.Field(alias="b")
+    b: int = pydantic.Field(alias="a")
+
+
 @pydantic.dataclasses.dataclass
 class Stock:
     count: int = pydantic.Field(ge=0)
@@ -182,6 +187,7 @@ def routes(value, hint):
         (Account("s"), Account),
         ({"a": [ORDER, None]}, dict[str, list[Order | None]]),
         ([Fox(name="a"), Cat(name="a"), 1], list[Cat | Fox | int]),
+        (Swapped(a=1, b=2), Swapped),
         (Box(Stock(1)), Box[Stock]),
         (pydantic.RootModel[list[Cat | Fox]]([Fox(name="a")]), pydantic.RootModel[list[Cat | Fox]]),
         ([Box(Money(1)), Money(2), 3], list[Box[Money] | Money | int]),
