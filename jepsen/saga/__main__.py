@@ -25,7 +25,8 @@ def saga(example: Path, runs: int, seed: int) -> None:
     """Run the order saga on three nodes and three workers while they are killed and paused and shards split.
 
     EXAMPLE is the path of examples/saga.py. Every order must reach its expected outcome, each transactional effect
-    must happen once, and no completed step may run again.
+    must happen once, and no completed step may run again. Other runs, which are cancelled, fail and continue as new,
+    must never exceed their concurrency and rate limits or leak a slot.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvstore-saga-"))
     click.echo(f"{runs} orders, seed {seed}. Data and logs are in {folder}, which is kept unless the check passes.")

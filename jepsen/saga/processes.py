@@ -20,7 +20,8 @@ from typing import Any, TextIO
 
 import aiohttp
 
-from jepsen.saga import trace
+from jepsen.saga import jobs, trace
+from jepsen.saga.limits import Jobs
 from jepsen.saga.orders import Orders
 from kvstore.client import Client
 from kvstore.system.child_process import environment, tie_to_parent
@@ -51,7 +52,7 @@ class WorkerProcess:
         folder, endpoints = self._cluster.folder, ",".join(self._cluster.endpoints)
         with (folder / f"{self.name}.log").open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", WORKER, folder / "trace.log", self._example.stem),
+                *(sys.executable, "-c", WORKER, folder / "trace.log", self._example.stem, jobs.__name__),
                 *("--endpoints", endpoints, "--lease-ttl", str(LEASE_SECONDS)),
                 cwd=self._example.parent,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -145,6 +146,7 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
         kv = await stack.enter_async_context(cluster.client(timeout=STALL_SECONDS))
         stream = stack.enter_context((folder / "trace.log").open("a", buffering=1))
         orders = Orders(kv, runs, rng, stream)
+        limited = Jobs(kv, rng, stall_seconds=STALL_SECONDS)
         workers = [WorkerProcess(f"w{number}", cluster, example) for number in (1, 2, 3)]
         for worker in workers:
             await worker.start()
@@ -153,14 +155,16 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
         async with asyncio.TaskGroup() as group:
             sequences = (faults.on_workers(workers, stream), faults.on_nodes(kv), faults.on_shards(kv))
             tasks = [group.create_task(one) for one in sequences]
-            await orders.place(ORDERS_IN_FLIGHT, stall_seconds=STALL_SECONDS)
+            placing = group.create_task(orders.place(ORDERS_IN_FLIGHT, stall_seconds=STALL_SECONDS))
+            await limited.submit(more=lambda: not placing.done())
+            await placing
             for task in tasks:
                 task.cancel()
         seconds = round(time.monotonic() - began)
         for node in cluster.nodes.values():
             node.send(signal.SIGCONT)
         await asyncio.sleep(2)  # a worker that was still paused gets time to attempt its stale writes
-        violations = await orders.violations()
+        violations = await orders.violations() + await limited.violations()
     verdict = trace.check((folder / "trace.log").read_text().splitlines())
     return {
         "seconds": seconds,
@@ -170,6 +174,8 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
         "steps": verdict.steps,
         "repeated_attempts": verdict.repeats,
         "paused_on_entry": verdict.paused_on_entry,
+        "limited_runs": len(limited.outcomes),
+        "peak_concurrency": limited.peaks,
         "faults": faults.counts,
         "violations": violations + verdict.violations,
     }
