@@ -36,7 +36,8 @@ async def test_reports_problems_survives_a_loop_and_changes_nothing(tmp_path):
 
     async def check(*flags):
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "kvstore", "worker", "shop", "--check", "--lease-ttl", "1s", *flags),
+            *(sys.executable, "-c", "from kvstore.cli.main import kvstore; kvstore()", "worker"),
+            *("shop", "--check", "--lease-ttl", "1s", *flags),
             *("--endpoints", endpoints, "--token-file", "token"),
             cwd=tmp_path,
             stdout=asyncio.subprocess.PIPE,
