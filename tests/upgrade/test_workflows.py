@@ -1,0 +1,75 @@
+"""Runs pass between the real 0.3.0 library and the current one, as in a rolling deployment or a rollback."""
+
+import asyncio
+import json
+import os
+import sys
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from kvstore.testing import LocalCluster
+from tests.upgrade import workflow_program
+from tests.upgrade.programs import RELEASE_0_3, ROOT, program_of
+
+pytestmark = pytest.mark.slow
+
+ORDINARY = [1, 2, 1, "'fraud'", True, [[1, 2], {"a": None}], 3, "went", "Declined", 3]
+OLD = {"ordinary": ORDINARY, "typed_exception": "2", "group": False, "offset": 2, "late_changes": [700, "2", 2]}
+FRAUD = "<Reason.FRAUD: 2>"
+NEW = {"ordinary": ORDINARY, "typed_exception": FRAUD, "group": True, "offset": 1, "late_changes": [1000, FRAUD, 1]}
+
+
+@asynccontextmanager
+async def released_library(folder, endpoints):
+    environment = program_of(RELEASE_0_3, folder)
+    environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
+    code = f"import asyncio, {workflow_program.__name__} as program; asyncio.run(program.serve({endpoints!r}))"
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", code, env=os.environ | environment, stdin=pipe, stdout=pipe
+    )
+
+    async def perform(command, *batches):
+        process.stdin.write(f"{command} {' '.join(batches)}\n".encode())
+        return json.loads(await process.stdout.readline())
+
+    try:
+        assert await process.stdout.readline() == b"0.3.0\n"
+        yield perform
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def test_runs_keep_their_results_or_pause(tmp_path):
+    async with (
+        LocalCluster(1) as cluster,
+        cluster.client() as kv,
+        released_library(tmp_path, cluster.endpoints) as old,
+    ):
+
+        async def new(command, *batches):
+            return await workflow_program.perform(kv, command, batches)
+
+        # The letters say who starts a run, who executes its first half, and who executes the second.
+        await old("start", "ooo", "oon")
+        await new("start", "non")
+        await old("work", "ooo", "oon", "non")
+        await old("signal", "ooo")
+        assert await old("work", "ooo") == {"ooo": OLD}
+
+        await old("start", "onn", "ono")
+        await new("start", "nnn", "nno")
+        await new("work", "onn", "ono", "nnn", "nno")
+        await new("signal", "oon", "non", "onn")
+        await old("signal", "nnn")  # rewrites the record without its rules
+        assert await new("work", "oon", "non", "onn", "nnn") == {"oon": OLD, "non": OLD, "onn": OLD, "nnn": NEW}
+        assert (await old("read", "nnn"))["nnn"] == NEW
+
+        guarded = ("typed_exception", "group", "offset")
+        await new("signal", "ono", "nno")
+        assert await old("work", "ono", "nno") == {"ono": OLD, "nno": OLD | dict.fromkeys(guarded, "needs 0.4.0")}
+        await old("retry", "nno")
+        assert await new("work", "nno") == {"nno": OLD | {name: NEW[name] for name in guarded}}
