@@ -87,7 +87,7 @@ async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _
         check(run := stored.run)
         if run.status in FINISHED:
             return False
-        if run.claims:
+        if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
             plan = deliver(stored, Message("cancel", now, name=run.status))
         else:  # nothing has executed, so nothing needs a worker to undo it
             cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)

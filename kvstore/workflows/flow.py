@@ -32,14 +32,15 @@ class Flow:
         self.description = " or ".join(kinds) + " limit"
         self.key = key
         self._signature = inspect.signature(function)
-        if key is not None:
-            _check_key(key, self._signature)
+        self._names = None if key is None else _selection(key, self._signature)
 
     def gate(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The gate of a run with these arguments. Raises whatever `limit_key` raises."""
         assert self.key is not None
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
+        if self._names is not None:
+            return digest(self.key(*(bound.arguments[name] for name in self._names)))
         return digest(self.key(*bound.args, **bound.kwargs))
 
 
@@ -69,19 +70,24 @@ def _rate(rate_limit: RateLimit) -> tuple[int, int]:
     return _count(starts, "the starts of rate_limit", RATE_LIMIT_STARTS_MAX), math.ceil(seconds * 1000)
 
 
-def _check_key(key: LimitKey, signature: inspect.Signature) -> None:
+def _selection(key: LimitKey, signature: inspect.Signature) -> list[str] | None:
+    """The arguments that `key` gets: those that it names, or else the first ones. None = all, as they were passed."""
     if not callable(key) or inspect.iscoroutinefunction(key):
         raise TypeError(f"limit_key must be a plain function of the workflow's arguments, not {key!r:.60}")
     try:
         accepted = inspect.signature(key)
     except ValueError:  # some built-in functions have none
-        return
+        return None
     parameters = signature.parameters.values()
-    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
-        return
+    names = [one.name for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    wanted = accepted.parameters
+    if all(one.kind <= one.POSITIONAL_OR_KEYWORD for one in wanted.values()) and len(wanted) <= len(names):
+        return list(wanted) if set(wanted) <= set(names) else names[: len(wanted)]
+    if len(names) < len(parameters):
+        return None
     keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
     try:
         accepted.bind(*[None] * (len(parameters) - len(keywords)), **keywords)
     except TypeError as error:
-        names = ", ".join(signature.parameters)
-        raise TypeError(f"limit_key must accept all the workflow's arguments ({names}): {error}") from None
+        raise TypeError(f"limit_key must accept the workflow's arguments ({', '.join(names)}): {error}") from None
+    return None

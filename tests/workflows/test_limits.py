@@ -14,6 +14,7 @@ from kvstore.runs import gates, keys
 from kvstore.runs.gate_review import HISTORY_MAX, Contents, Review
 from kvstore.runs.records import Limit, decode
 from kvstore.workflows import Worker, Workflows, continue_as_new, sleep, step, wait_signal, workflow
+from kvstore.workflows.flow import digest
 from tests.workflows.simulated import job, metric, reach, simulated, work
 
 
@@ -229,9 +230,10 @@ async def test_a_continued_run_keeps_its_slot_unless_its_key_changes(cluster, kv
         await runs.signal("a", "next", "y")
         await reach(cluster, runs, "c", "waiting")
         assert (await runs.describe("a")).slot_holders == ["b"]
-        for run_id in "abc":
+        await runs.cancel("a")
+        assert (await runs.describe("a")).status == "cancelled"
+        for run_id in "bc":
             await runs.signal(run_id, "next")
-        await runs.result("a")
         await all_clean(cluster, kv)
 
 
@@ -338,12 +340,26 @@ async def test_a_burst_causes_few_conflicts_and_waiters_cause_no_requests(cluste
         {"rate_limit": (1, math.nan)},
         {"limit_key": lambda label, key: key},
         {"concurrency": 1, "limit_key": "customer"},
-        {"concurrency": 1, "limit_key": lambda: 1},
+        {"concurrency": 1, "limit_key": lambda label, key, third: 1},
     ],
 )
 def test_unusable_limits_are_refused_at_definition(options):
     with pytest.raises((TypeError, ValueError), match=r"concurrency|rate_limit|limit_key"):
         gated([], **options)
+
+
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [
+        (lambda first: first, "a"),
+        (lambda key: key, None),
+        (lambda key, label: [key, label], (None, "a")),
+        (lambda *args: args, ["a", None]),
+        (lambda label, key, prefix="p": prefix + label, "pa"),
+    ],
+)
+def test_a_limit_key_gets_the_arguments_that_it_names_or_the_first(key, expected):
+    assert gated([], concurrency=1, limit_key=key).flow.gate(["a"], {}) == digest(expected)
 
 
 def test_a_long_history_of_starts_stays_small_and_never_undercounts():
