@@ -15,6 +15,7 @@ from benchmarks.subjects import (
     bystanders,
     changes,
     idle,
+    limits,
     overload,
     throughput,
     transactions,
@@ -44,6 +45,7 @@ SUBJECTS = {
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
+    "limits": Subject(limits.measure, 300, "100,000 workflow runs that wait for a limit"),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
     "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
