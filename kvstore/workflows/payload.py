@@ -65,8 +65,8 @@ class Payloads:
         for name, given, kind in (("converter", converter, Converter), ("codec", codec, Codec)):
             methods = [method for method in vars(kind) if not method.startswith("_")]
             complete = all(callable(getattr(given, method, None)) for method in methods)
-            if given is not None and not complete:
-                raise TypeError(f"the {name} must be an object with the methods {', '.join(methods)}")
+            if given is not None and (isinstance(given, type) or not complete):
+                raise TypeError(f"the {name} must be an instance of a class with the methods {', '.join(methods)}")
         return cls(converter, codec)
 
     def under(self, rules: int) -> Payloads:
