@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -20,9 +20,12 @@ from kvstore.workflows.snapshots import STAND_IN, find_class, package_of
 from kvstore.workflows.unstored import Unstored, probing, refuse
 
 BUDGET_BYTES = 96 * 1024
+SMALL_BYTES = 256
 FIELDS_MAX = 100
+EXCEPTIONS_MAX = 5_000  # members and causes
 CAUSES_MAX = 10
 _VALIDATION_ERROR = ("pydantic_core", "ValidationError")  # keeps its state outside Python
+_PRINTING = ("__str__", "__repr__")
 _NEVER_STORED = ("__suppress_context__", "__traceback__")
 
 
@@ -48,8 +51,9 @@ class Snapshot(msgspec.Struct):
     error: _Exception
 
 
-def take(error: BaseException) -> Snapshot:
-    writer = _Writer(_packages(type(error)), BUDGET_BYTES)
+def take(error: BaseException, *, bare: bool = False) -> Snapshot:
+    """A bare snapshot has only the classes and the outermost message."""
+    writer = _Writer(_packages(type(error)), bare)
     stored = writer.describe(error, 0)
     return Snapshot(writer.classes, stored)
 
@@ -94,8 +98,11 @@ def _message(error: BaseException) -> str | None:
 
 
 class _Writer(snapshots.Writer):
-    def __init__(self, packages: frozenset[str], budget: int) -> None:
-        super().__init__(packages, budget)
+    def __init__(self, packages: frozenset[str], bare: bool) -> None:
+        super().__init__(packages, *((0, 0) if bare else (BUDGET_BYTES, SMALL_BYTES)))
+        self._bare = bare
+        self._enclosing: list[int] = []
+        self._count = 0
         self.classes: list[_Class] = []
         self._indexes: dict[type, int] = {}
 
@@ -103,24 +110,35 @@ class _Writer(snapshots.Writer):
         return ["exception", self.describe(error, CAUSES_MAX)]
 
     def describe(self, error: BaseException, depth: int) -> _Exception:
+        self._count += 1
+        if self._count > EXCEPTIONS_MAX:
+            raise OverflowError
+        stored = self._contents(error)
+        self._enclosing.append(id(error))
+        try:
+            if isinstance(error, BaseExceptionGroup):
+                stored.group = error.message, [self.describe(one, depth) for one in error.exceptions]
+            cause = None if self._bare or depth >= CAUSES_MAX else cause_of(error)
+            if cause is not None and id(cause) not in self._enclosing:
+                stored.cause = self.describe(cause, depth + 1)
+        finally:
+            self._enclosing.pop()
+        return stored
+
+    def _contents(self, error: Any) -> _Exception:
         kinds = [one for one in type(error).__mro__ if issubclass(one, BaseException) and STAND_IN not in vars(one)]
-        stored = _Exception([self._index(one) for one in kinds], _message(error), [])
-        self.budget -= len(stored.message or "")
-        if self.budget < 0:  # in a large group, the members' classes matter most
-            stored.message = None
-        if isinstance(error, BaseExceptionGroup):
-            stored.group = error.message, [self.describe(one, depth) for one in error.exceptions]
-        else:
+        stored = _Exception([self._index(one) for one in kinds], None, [])
+        if not (self._bare and self._enclosing):
+            stored.message = _message(error)
+        if not isinstance(error, BaseExceptionGroup):
             stored.args = [self.part(one, "an argument") for one in error.args]
         for number, (name, value) in enumerate(fields_of(error).items()):
             what = f"the attribute {name!r}"
             stored.fields[name] = self.part(value, what) if number < FIELDS_MAX else ["unstored", what]
         if (package_of(kinds[0]), kinds[0].__name__) == _VALIDATION_ERROR:
-            source: Any = error
-            lines = [{key: self.part(one, "an input") for key, one in line.items()} for line in source.errors()]
-            stored.validation = source.title, lines
-        if depth < CAUSES_MAX and (cause := cause_of(error)) is not None:
-            stored.cause = self.describe(cause, depth + 1)
+            lines = [] if self._bare else error.errors()
+            details = [{key: self.part(one, "an input") for key, one in line.items()} for line in lines]
+            stored.validation = error.title, None if self._bare else details
         return stored
 
     def _index(self, kind: type) -> int:
@@ -148,7 +166,8 @@ class _Reader(snapshots.Reader):
         else:
             error = self._instance(kind, stored)
         if stored.cause is not None:
-            error.__cause__ = self.build(stored.cause, strict=False)
+            with suppress(Exception):  # not worth a pause, since the stored traceback shows it
+                error.__cause__ = self.build(stored.cause, strict=False)
         return error
 
     def _instance(self, kind: Any, stored: _Exception) -> BaseException:
@@ -172,27 +191,36 @@ class _Reader(snapshots.Reader):
         error, wrong = make(kind)
         if stored.message is not None and _message(error) != stored.message:
             wrong["__str__"] = lambda _: stored.message
-        return make(_subclass((kind,), kind.__module__, kind.__qualname__, wrong))[0] if wrong else error
+        return make(_subclass_of(kind, wrong))[0] if wrong else error
 
     def _validation_error(self, kind: Any, stored: _Exception) -> BaseException:
         core, (title, data) = sys.modules["pydantic_core"], stored.validation
         if kind is not core.ValidationError:
             raise TypeError("it is not pydantic's ValidationError")
-        lines = [{key: self.read(one) for key, one in line.items()} for line in data]
-        details = [
-            line
-            if "url" in line
-            else line | {"type": core.PydanticCustomError(line["type"], line["msg"], line.get("ctx"))}
-            for line in lines
-        ]
-        printing = _subclass((kind,), kind.__module__, kind.__qualname__, {"__str__": lambda _: stored.message})
-        for candidate, source, hidden in itertools.product((kind, printing), ("python", "json"), (False, True)):
-            error: Any = candidate.from_exception_data(title, details, source, hidden)
-            texts = [line["msg"] for line in error.errors()]
-            if texts == [line["msg"] for line in lines] and _message(error) == stored.message:
-                vars(error).update({name: self.read(one) for name, one in stored.fields.items()})
-                return error  # type: ignore[no-any-return]
-        raise ValueError("this version of pydantic words its errors differently")
+        printing: dict[str, Any] = dict.fromkeys(_PRINTING, lambda _: stored.message)
+        error: BaseException | None = None
+        with suppress(Exception):  # the details are missing, or this version of pydantic rejects them
+            lines = [{key: self.read(one) for key, one in line.items()} for line in data]
+            error = _with_lines(kind, title, lines, stored.message)
+            error = error or _with_lines(_subclass_of(kind, printing), title, lines, stored.message)
+        if error is None:
+            missing = {name: _UnstoredMember(name) for name in ("errors", "error_count", "json")}
+            error = _subclass_of(kind, printing | missing).from_exception_data(title, [])
+        vars(error).update({name: self.read(one) for name, one in stored.fields.items()})
+        return cast(BaseException, error)
+
+
+def _with_lines(kind: Any, title: str, lines: list[dict[str, Any]], message: str | None) -> Any:
+    """A ValidationError that reads like the original, or None. It does not reveal the two options that affect that."""
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    details = [
+        one if "url" in one else one | {"type": custom(one["type"], one["msg"], one.get("ctx"))} for one in lines
+    ]
+    for source, hidden in itertools.product(("python", "json"), (False, True)):
+        error = kind.from_exception_data(title, details, source, hidden)
+        if [one["msg"] for one in error.errors()] == [one["msg"] for one in lines] and _message(error) == message:
+            return error
+    return None
 
 
 def _class_of(classes: list[_Class], *, strict: bool) -> Any:
@@ -233,5 +261,9 @@ class _UnstoredMember:
 
 
 def _subclass(bases: tuple[type, ...], module: str, name: str, members: dict[str, Any]) -> Any:
-    members = {key: one for key, one in members.items() if key == "__str__" or not key.startswith("__")}
+    members = {key: one for key, one in members.items() if key in _PRINTING or not key.startswith("__")}
     return type(name.rpartition(".")[2], bases, {**members, "__module__": module, "__qualname__": name, STAND_IN: True})
+
+
+def _subclass_of(kind: type, members: dict[str, Any]) -> Any:
+    return _subclass((kind,), kind.__module__, kind.__qualname__, members)

@@ -47,10 +47,12 @@ def store(error: Exception) -> bytes:
                 fields[name] = value
     attributes = {name: value for name, value in fields.items() if _fits(value)}
     stored = _Stored(classes, list(error.args) if _fits(error.args) else None, attributes, b"", True)
-    with suppress(Exception):  # the exception's own code may raise
-        snapshot = msgspec.msgpack.encode(exception_snapshots.take(error))
-        if len(snapshot) + len(msgspec.msgpack.encode(stored)) < PAYLOAD_BYTES_MAX:
-            stored.snapshot, stored.differs = snapshot, not _is_complete(stored, error)
+    room = PAYLOAD_BYTES_MAX - len(msgspec.msgpack.encode(stored))
+    for bare in (False, True):
+        with suppress(Exception):  # it has too many members, or its own code raises
+            if len(snapshot := msgspec.msgpack.encode(exception_snapshots.take(error, bare=bare))) < room:
+                stored.snapshot, stored.differs = snapshot, bare or not _is_complete(stored, error)
+                break
     return msgspec.msgpack.encode(stored)
 
 

@@ -31,7 +31,6 @@ from kvstore.workflows.unstored import Unstored
 DEPTH_MAX = 16
 STAND_IN = "__kvstore_stand_in__"  # marks the subclasses that are made to rebuild an exception
 _NODE_BYTES = 12  # at least the overhead of one value
-_SMALL_BYTES = 256  # a value of this size is kept even after larger ones have used the budget
 _HEAP_TYPE = 1 << 9
 
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
@@ -161,10 +160,11 @@ class _TooLarge(Exception):
 
 
 class Writer:
-    """`packages` are those whose plain classes count as data. The budget is in bytes."""
+    """`packages` are those whose plain classes count as data. A part of `small` bytes is kept even over budget."""
 
-    def __init__(self, packages: frozenset[str], budget: int) -> None:
+    def __init__(self, packages: frozenset[str], budget: int, small: int) -> None:
         self.budget = budget
+        self._small = small
         self._packages = packages
         self._path: list[int] = []
         self._lost = 0
@@ -172,7 +172,7 @@ class Writer:
     def part(self, value: Any, what: str) -> Any:
         """Never raises. `what` names the value if the workflow later uses it in vain."""
         budget = self.budget
-        self.budget = room = max(budget, _SMALL_BYTES)
+        self.budget = room = max(budget, self._small)
         try:
             data = self._write(value, what)
         except Exception:

@@ -17,7 +17,7 @@ from kvstore.workflows.scheduler import Scheduler
 _PROBING: ContextVar[bool] = ContextVar("probing", default=False)
 _OPERATORS = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift"]
 _METHODS = (
-    "str repr format bytes bool int float index round neg abs hash eq ne lt le gt ge len iter next reversed contains "
+    "str format bytes bool int float index round neg abs hash eq ne lt le gt ge len iter next reversed contains "
     "getitem setitem delitem call enter exit aenter aexit aiter await fspath"
 )
 
@@ -40,7 +40,7 @@ def refuse(problem: str) -> NoReturn:
 
 
 class Unstored:
-    """Only `is` and `type()` do not count as a use."""
+    """Only `is`, `type()` and `repr()` do not count as a use."""
 
     __slots__ = ("_what",)
 
@@ -54,6 +54,9 @@ class Unstored:
         )
 
     __class__ = property(refuse)  # type: ignore[assignment]  # for isinstance()
+
+    def __repr__(self) -> str:
+        return "<not stored>"  # the original's may show credentials
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("__"):  # Python looks for optional attributes, such as __notes__

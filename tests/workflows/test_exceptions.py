@@ -320,3 +320,38 @@ async def test_only_an_exception_that_older_workers_would_change_is_guarded(driv
         run_id = await driver.start(one := workflow(order))
         assert (await driver.execute(run_id, one)).status == "completed"
         assert (GUARD in await driver.journal(run_id)) == (fail not in plain)
+
+
+def test_an_exception_can_be_printed_although_an_argument_is_missing():
+    again = restored(error := ConnectionError(threading.Lock(), "refused"))
+    assert (str(again), repr(again)) == (str(error), "ConnectionError(<not stored>, 'refused')")
+
+
+def test_members_may_have_their_group_as_their_cause():
+    group = ExceptionGroup("all", [KeyError(number) for number in range(20)])
+    for member in group.exceptions:
+        member.__cause__ = group
+    assert [member.args for member in restored(group).exceptions] == [(number,) for number in range(20)]
+
+
+@driven
+async def test_a_huge_exception_can_still_be_caught(driver):
+    rows = raising(lambda: caught(lambda: pydantic.TypeAdapter(list[int]).validate_python(["x" * 200] * 1_000)))
+    members = raising(lambda: ExceptionGroup("all", [KeyError("x" * 200) for _ in range(1_500)]))
+
+    @workflow
+    async def load(detailed):
+        seen = []
+        try:
+            await members()
+        except* KeyError as group:
+            seen.append(len(group.exceptions))
+        try:
+            await rows()
+        except pydantic.ValidationError as error:
+            seen.append(error.errors() if detailed else str(error)[:22])
+        return seen
+
+    assert await driver.complete(load, False) == [1_500, "1000 validation errors"]
+    record = await driver.execute(await driver.start(load, True), load)
+    assert (record.status, "'errors'" in record.error.message) == ("paused", True)
