@@ -105,4 +105,5 @@ async def main() -> None:
 if __name__ == "__main__":
     logging.basicConfig(stream=sys.stdout, format="%(message)s", level=logging.ERROR)
     log.setLevel(logging.INFO)
+    logging.getLogger("kvstore.workflows.worker").setLevel(logging.CRITICAL)  # main() prints the intended failures
     asyncio.run(main())
