@@ -21,6 +21,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.turns import Seat, Turns
 from kvstore.workflows.worker_tasks import log
 
 ABANDONED_MAX = 1_000  # threads that are replaced; further ones reduce the pool
@@ -42,14 +43,15 @@ class LagProbe:
         return min(time.monotonic() - self._wall - slept - own, time.process_time() - self._process - own)
 
 
-class _Job:
+class _Job(Seat):
     def __init__(self, name: str, function: Callable[[], Any], result: asyncio.Future[Any]) -> None:
+        super().__init__()
         self.name = name
         self.function = function
         self.result = result
         self.context = contextvars.copy_context()
         self.admitted: asyncio.Future[None] | None = None  # if it had to wait
-        self.running = self.abandoned = False
+        self.running = False
 
 
 class StepThreads:
@@ -57,7 +59,7 @@ class StepThreads:
 
     def __init__(self, size: int, lease_ttl: float, metrics: WorkerMetrics, *, simulated: bool) -> None:
         self.on_room: Callable[[], object] = lambda: None
-        self.crowded = False  # the watchdog has found too many threads computing
+        self.turns = Turns()
         self.abandoned = 0
         self._size = size
         self._lag_max = max(lease_ttl * LAG_PER_TTL, LAG_SECONDS_MIN)
@@ -77,10 +79,6 @@ class StepThreads:
     def full(self) -> bool:
         """Whether another plain step would have to wait for longer than a moment."""
         return self._busy + self._queued >= self._capacity or (self._queued > 0 and self._congested)
-
-    @property
-    def in_use(self) -> int:
-        return self._busy + self.abandoned
 
     async def start(self, name: str, function: Callable[[], Any]) -> asyncio.Future[Any]:
         """Return once the function has a thread. Cancelling the future abandons the thread."""
@@ -105,7 +103,7 @@ class StepThreads:
         self._size = 0
         if self._probe is not None:
             self._probe.cancel()
-        for _ in range(self._idle + self.in_use):
+        for _ in range(self._idle + self._busy + self.abandoned):
             self._work.put(None)
 
     @property
@@ -114,7 +112,7 @@ class StepThreads:
 
     @property
     def _congested(self) -> bool:
-        return self.crowded or self._lag > self._lag_max
+        return self.turns.crowded or self._lag > self._lag_max
 
     def _admits(self, name: str) -> bool:
         if self._busy >= self._capacity:
@@ -178,7 +176,7 @@ class StepThreads:
     def _execute(self, job: _Job) -> None:
         settle: Callable[[Any], None] = job.result.set_result
         try:
-            outcome = None if job.result.done() else job.context.run(job.function)
+            outcome = None if job.result.done() else job.context.run(self.turns.run, job, job.function)
         except BaseException as error:
             settle, outcome = job.result.set_exception, error
             if isinstance(error, StopIteration) or not isinstance(error, Exception):  # these would stop the loop

@@ -15,7 +15,6 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
@@ -26,11 +25,13 @@ from kvstore.workflows.journal import Journal, Lost
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.scheduler import CannotContinue
 from kvstore.workflows.step_threads import LagProbe
+from kvstore.workflows.turns import Turns
 from kvstore.workflows.worker_tasks import log
 
 TICK_SECONDS = 0.1
 LIMIT_SECONDS_MIN = 0.5
 REST_SECONDS = 0.3  # without workflow code after an interruption, in which the loop renews the lease
+STARVED_SECONDS = 0.08  # of waiting for the GIL, as behind 16 threads that compute
 GENTLE_INTERRUPTS = 3  # that let the code clean up
 STACK_FRAMES_MAX = 30
 
@@ -79,14 +80,14 @@ class _Stall:
 
 
 class Watchdog:
-    """It does nothing until `start`. `on_lag` receives each measurement of the wait for the GIL, on its thread."""
+    """It does nothing until `start`. Its thread also hands out the `turns`."""
 
-    def __init__(self, lease_ttl: float, metrics: WorkerMetrics, on_lag: Callable[[float], None]) -> None:
+    def __init__(self, lease_ttl: float, metrics: WorkerMetrics, turns: Turns) -> None:
         self.suspects: dict[FrameType, Suspect] = {}
         self._ttl = lease_ttl
         self._limit = max(lease_ttl / 2, LIMIT_SECONDS_MIN)
         self._metrics = metrics
-        self._on_lag = on_lag
+        self._turns = turns
         self._loop = asyncio.get_running_loop()
         self._ticks = 0
         self._rest_until = 0.0
@@ -141,12 +142,18 @@ class Watchdog:
 
     # -- on the watchdog's thread
     def _watch(self, interrupter: Interrupter) -> None:
+        try:
+            self._patrol(interrupter)
+        finally:
+            self._turns.close()
+
+    def _patrol(self, interrupter: Interrupter) -> None:
         while not self._loop.is_closed():
             began, probe = time.monotonic(), LagProbe()
             if self._stopped.wait(TICK_SECONDS):
                 return
             elapsed = max(time.monotonic() - began, TICK_SECONDS)
-            self._on_lag(probe.lag(TICK_SECONDS))
+            self._turns.round(starved=probe.lag(TICK_SECONDS) > STARVED_SECONDS)
             if self._stall.ticks != self._ticks or not self._loop.is_running():
                 self._stall = _Stall(None, self._ticks)
             else:

@@ -138,7 +138,6 @@ class Worker(Resource[C]):
             await membership.wait_lost()
             log.warning("worker %s lost its lease: abandoning its runs and joining again", membership.id)
             self._settings.metrics.leases_lost.inc()
-            supervisor.lease_lost()
             self._membership = None
             await membership.leave(release=False)
             await retrier.until_done("register the worker", lambda: self._join(kv, supervisor, retrier))
