@@ -217,13 +217,22 @@ class Writer:
             return [kind.__name__, keys, self._write(list(value.values()), what)]
         if (name := f"{package_of(kind)}.{kind.__name__}") in _KNOWN:
             return self._whole(name, _KNOWN[name][0](value), what)
+        if kind is Unstored:
+            return self._unstored(what)
         if issubclass(kind, BaseException):
             return self.exception(value, what)
         self._spend(len(kind.__module__) + len(kind.__qualname__))
         if issubclass(kind, enum.Enum):
             member = value.value if issubclass(kind, enum.Flag) else value.name
             return ["enum", kind.__module__, kind.__qualname__, self._write(member, what)]
-        return self._object(value, what) if _holds_data(kind, self._packages) else self._unstored(what)
+        if _holds_data(kind, self._packages):
+            return self._object(value, what)
+        # urllib's HTTPError passes a `getattr` for a name that it lacks on to its connection.
+        names = " ".join(one for one in object.__dir__(value) if not one.startswith("_"))
+        if hasattr(kind, "__getattr__") or isinstance(value, type) or len(names) > self.budget // 8:
+            return self._unstored(what)
+        self._spend(len(names))
+        return [*self._unstored(what), names]
 
     def _object(self, value: Any, what: str) -> Any:
         kind, base, fields = type(value), _base(type(value)), fields_of(value)
@@ -276,7 +285,7 @@ class Reader:
 
     def _compound(self, tag: str, *parts: Any) -> Any:
         if tag == "unstored":
-            return Unstored(parts[0])
+            return Unstored(*parts)
         if tag == "text":
             return parts[0].decode(errors="surrogatepass")
         if tag == "exception":

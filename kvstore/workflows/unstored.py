@@ -42,10 +42,11 @@ def refuse(problem: str) -> NoReturn:
 class Unstored:
     """Only `is`, `type()` and `repr()` do not count as a use."""
 
-    __slots__ = ("_what",)
+    __slots__ = ("_names", "_what")
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, what: str, names: str | None = None) -> None:
         self._what = what
+        self._names = None if names is None else names.split()  # of the original's public attributes, if known
 
     def refuse(self, *_: Any, **__: Any) -> NoReturn:
         refuse(
@@ -59,7 +60,8 @@ class Unstored:
         return "<not stored>"  # the original's may show credentials
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("__"):  # Python looks for optional attributes, such as __notes__
+        absent = self._names is not None and name not in self._names and not name.startswith("_")
+        if absent or name.startswith("__"):  # Python looks for optional attributes, such as __notes__
             raise AttributeError(name)
         self.refuse()
 

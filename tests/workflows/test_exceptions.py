@@ -154,7 +154,10 @@ def test_validation_errors_keep_their_details(validate):
 
 def test_http_errors_keep_the_response_but_not_the_credentials():
     (headers := Message())["Retry-After"] = "7"
-    error = restored(urllib.error.HTTPError("/stock", 429, "slow", headers, io.BytesIO(b"body")))
+    with urllib.error.HTTPError("/stock", 429, "slow", headers, io.BufferedReader(io.BytesIO())) as streaming:
+        assert getattr(restored(streaming), "response", None) is None
+    with urllib.error.HTTPError("/stock", 429, "slow", headers, io.BytesIO(b"body")) as buffered:
+        error = restored(buffered)
     assert (error.code, error.headers["retry-after"], error.read()) == (429, "7", b"body")
 
     secret, url = {"Authorization": "Bearer hunter2"}, "http://shop.invalid/a?b=1"
