@@ -16,7 +16,6 @@ Invariant: oversized and malformed operations are rejected here, so that they ca
 from __future__ import annotations
 
 import asyncio
-import copy
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import datetime
@@ -158,7 +157,8 @@ class Client:
         """An unopened client with the same settings, for another event loop. A custom connector cannot be shared."""
         if self._connector is not None:
             return None
-        sibling = copy.copy(self)
+        sibling = object.__new__(Client)  # a copy of an open client is that client
+        vars(sibling).update(vars(self))
         sibling._rng = sibling._runtime = sibling._submitter = sibling._renewer = None
         return sibling
 

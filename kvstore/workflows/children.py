@@ -37,7 +37,7 @@ def _exit(error: BaseException | None) -> NoReturn:
     code = error.code if isinstance(error, SystemExit) else error and "".join(traceback.format_exception(error))
     with suppress(Exception):
         if not isinstance(code, int | None):
-            print(code, file=sys.stderr)
+            sys.stderr.write(f"{code}\n")
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(code & 0xFF if isinstance(code, int) else int(code is not None))

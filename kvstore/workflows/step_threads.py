@@ -20,6 +20,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
+from kvstore.workflows import logs
+from kvstore.workflows.context import CURRENT
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.turns import Seat, Turns
 from kvstore.workflows.worker_tasks import log
@@ -205,7 +207,9 @@ class StepThreads:
             job.abandoned = True
             self._release(job)
             if not self._reported[job.name]:
-                log.warning("abandoned a thread in step %r: it keeps running until the step returns", job.name)
+                run = job.context.get(CURRENT)
+                fields = logs.fields(run.run_id, run.workflow, job.name, run.attempt) if run else None
+                log.warning("abandoned a thread in step %r: it runs until the step returns", job.name, extra=fields)
             self._count_abandoned(job.name, 1)
             if self.abandoned == ABANDONED_MAX:
                 log.error("%d threads are abandoned, and no more are replaced: restart the worker", ABANDONED_MAX)
