@@ -178,7 +178,7 @@ class _Reader(snapshots.Reader):
         native: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
 
         def make(kind: type) -> tuple[BaseException, dict[str, Any]]:
-            error = BaseExceptionGroup.__new__(kind, *args) if stored.group else native.__new__(kind)  # type: ignore[arg-type]
+            error = BaseExceptionGroup.__new__(kind, *args) if stored.group else native.__new__(kind)
             vars(BaseException)["args"].__set__(error, args)
             wrong = {}
             for name, value in fields.items():

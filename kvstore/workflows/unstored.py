@@ -54,7 +54,7 @@ class Unstored:
             "Change the workflow so that it does not, and then retry the run"
         )
 
-    __class__ = property(refuse)  # type: ignore[assignment]  # for isinstance()
+    __class__ = property(refuse)  # for isinstance()
 
     def __repr__(self) -> str:
         return "<not stored>"  # the original's may show credentials
