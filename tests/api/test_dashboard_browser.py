@@ -692,6 +692,23 @@ async def test_runs_are_filtered_paged_and_kept_during_an_outage(look: Looker) -
 
 
 @pytest.mark.slow
+async def test_a_rejected_signal_shows_its_reason(look: Looker) -> None:
+    @workflow
+    async def counting() -> int:
+        return await wait_signal("count", type=int)
+
+    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv, Worker(kv, [counting]):
+        runs = Workflows(kv)
+        await runs.signal(await runs.start(counting, id="typo"), "count", "one")
+        page = await look.open(cluster.endpoints[0])
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await page.click("nav >> text=Workflows")
+        await page.click("#runs a.key >> text=typo")
+        await says(page, "#run-entries [data-status=rejected]", "cannot be read as int")
+        await page.close()
+
+
+@pytest.mark.slow
 async def test_tags_filter_runs_and_published_values_stay_current(look: Looker) -> None:
     text = "<img src=x> a&b=é"
 
