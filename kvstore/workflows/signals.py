@@ -12,7 +12,7 @@ from kvstore.client import Put
 from kvstore.runs.records import Entry, Failure, encode
 from kvstore.runs.rules import GUARD, guard
 from kvstore.runs.transitions import Plan
-from kvstore.workflows.errors import CodecError, PayloadError
+from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.journal import Journal, log
 from kvstore.workflows.replay import Call
 from kvstore.workflows.scheduler import CannotContinue
@@ -24,8 +24,7 @@ def misfit(journal: Journal, call: Call, entry: Entry) -> Failure | None:
         if call.read is not None and entry.value is not None:
             call.read(entry.value)
     except Exception as error:
-        malformed = isinstance(error, PayloadError) and not isinstance(error, CodecError)
-        if not malformed and journal.cancel is None:  # a cancelled run must reach its compensations
+        if not isinstance(error, PayloadError) and journal.cancel is None:  # a cancelled run must compensate
             raise CannotContinue(f"signal {call.name!r} cannot be read: {error}, and then retry the run") from error
         return replace(Failure.of(error), traceback="")
     return None
