@@ -119,9 +119,10 @@ class Workflows(Recipe[C]):
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
         found = envelope.join(found, run.result_notes)
+        payloads = self._payloads.under(run.rules or len(run.result_notes))  # 0.3.0 may have dropped the rules
         if type is None and (workflow := self._definition(run)):
-            return workflow.signature.decode_result(found, self._payloads)
-        return self._payloads.decode(found, Any if type is None else type, f"the result of run {id!r}")
+            return workflow.signature.decode_result(found, payloads)
+        return payloads.decode(found, Any if type is None else type, f"the result of run {id!r}")
 
     @bridged
     async def published(self, kv: Client, id: str, name: str, timeout: float | None = None, *, type: Any = None) -> Any:
