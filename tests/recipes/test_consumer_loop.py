@@ -12,6 +12,7 @@ import pytest
 from jepsen import simulate
 from kvstore.client import Client, Forbidden, Invalid
 from kvstore.recipes import Queue, QueueCounts, tasks
+from kvstore.recipes.partition import Partition
 from kvstore.testing import ThreadedCluster
 
 EMPTY = QueueCounts(0, 0, 0, 0)
@@ -201,6 +202,25 @@ async def test_stopping_at_any_moment_leaves_no_claim(cluster, kv):
         async with cluster.client() as own, Queue(own, "q").consume(lambda _: asyncio.sleep(0), concurrency=2):
             await asyncio.sleep(step * 0.001)
         assert (await queue.counts()).claimed == 0
+
+
+@simulated
+async def test_a_claim_that_arrives_after_another_replaced_it_is_not_handled(cluster, kv):
+    queue, handled, claim = await filled(kv), [], Partition.claim
+
+    async def delayed(*arguments):
+        patch.undo()
+        message = await claim(*arguments)
+        await asyncio.sleep(5)
+        return message
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Partition, "claim", delayed)
+        async with queue.consume(handled.append):
+            await reach(cluster, queue, QueueCounts(0, 0, 1, 0))
+            await queue.ack(await queue.claim())
+            await asyncio.sleep(6)
+    assert handled == []
 
 
 @simulated
