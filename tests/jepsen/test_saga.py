@@ -124,3 +124,4 @@ def test_command_on_real_processes():
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout.splitlines()[-1])
     assert (report["valid"], report["finished"], report["effects"]) == (True, 10, 32)
+    assert report["limited_runs"] >= 35

@@ -1,6 +1,6 @@
 """Samples run as a reader would paste them: each block in its own process, with no name supplied by the test.
 
-A page's blocks run in order against one node, in one folder. "Save this as `FILE`" writes a block to that folder.
+A page's blocks run in order against one node, in a folder with each block that follows "Save this as `FILE`:".
 """
 
 import builtins
@@ -79,6 +79,9 @@ def test_samples_run(page, tmp_path):
     environment = surroundings(tmp_path)
     (tmp_path / "bin/kvstore").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m kvstore.cli "$@"\n')
     (tmp_path / "bin/kvstore").chmod(0o755)
+    for name, _, text in BLOCK.findall("\n".join(PAGES.values())):
+        if name:
+            (tmp_path / name).write_text(text)
     with ThreadedCluster(nodes=1) as node, ExitStack() as jobs:
         environment["KVCTL_ENDPOINTS"] = node.endpoints[0]
 
