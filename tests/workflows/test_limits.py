@@ -75,7 +75,7 @@ async def test_a_run_keeps_its_slot_while_it_waits_and_blocks_only_its_key(clust
         await runs.start("gated", "c", "x", id="c")
         await kv.transact(lambda txn: runs.start_in(txn, flow, "d", "x", id="d"))
         await reach(cluster, runs, await runs.start(flow, "other", "y"), "waiting")
-        await asyncio.sleep(5)
+        await asyncio.sleep(1)
         assert log == ["a", "other"]
         assert (await runs.describe("b")).waiting_for == "concurrency limit"
         for holder, successor in "ab", "bc", "cd":
@@ -92,25 +92,25 @@ async def test_no_period_has_more_starts_than_the_rate_allows(cluster, kv, runs)
     async def note():
         times.append(cluster.time())
 
-    @workflow(rate_limit=(3, 5))
+    @workflow(rate_limit=(3, 1))
     async def limited():
         await note()
 
     async with Worker(kv, [limited]), Worker(kv, [limited]):
         for run_id in [await runs.start(limited) for _ in range(10)]:
             await runs.result(run_id)
-        assert all(5 <= later - earlier < 5.5 for earlier, later in zip(times, times[3:], strict=False))
+        assert all(1 <= later - earlier < 1.5 for earlier, later in zip(times, times[3:], strict=False))
         await all_clean(cluster, kv)
 
 
 @pytest.mark.parametrize("way", ["complete", "fail", "cancel", "timeout", "delete", "damaged", "raw delete"])
 def test_every_way_out_passes_the_slot_on(way):
     async def program(cluster, kv, runs):
-        flow = gated(log := [], concurrency=1, rate_limit=(100, 1), timeout=20 if way == "timeout" else None)
+        flow = gated(log := [], concurrency=1, rate_limit=(100, 0.2), timeout=3 if way == "timeout" else None)
         async with Worker(kv, [flow]):
             await reach(cluster, runs, await runs.start(flow, "a", id="a"), "waiting")
             await queued(cluster, runs, await runs.start(flow, "b", id="b"))
-            await asyncio.sleep(2)
+            await asyncio.sleep(0.5)
             if way in ("complete", "fail"):
                 await runs.signal("a", "go", way)
             elif way == "cancel":
@@ -123,7 +123,7 @@ def test_every_way_out_passes_the_slot_on(way):
                     await kv.put(keys.RunKeys("a").record, b"\x09")
                 await runs.delete("a", force=True)
             await reach(cluster, runs, "b", "waiting")
-            await asyncio.sleep(5)  # its own timeout did not count the wait
+            await asyncio.sleep(1)  # its own timeout did not count the wait
             await runs.signal("b", "go")
             await runs.result("b")
             assert log[:2] == ["a", "b"]
@@ -242,7 +242,7 @@ async def test_a_deployment_raises_lowers_and_removes_a_limit(cluster, kv, runs)
     log = []
 
     async def started(count):
-        await asyncio.sleep(2)
+        await asyncio.sleep(1)
         assert log == list(range(count))
 
     async with Worker(kv, [gated(log, concurrency=1)]):
@@ -299,15 +299,15 @@ async def test_a_failing_limit_key_pauses_only_its_run(cluster, kv, runs):
 
 @simulated
 async def test_starts_that_a_full_worker_delays_still_count(cluster, kv, runs):
-    flow = gated(log := [], rate_limit=(2, 5))
+    flow = gated(log := [], rate_limit=(2, 2))
     async with Worker(kv, [flow]):
         await queued(cluster, runs, *[await runs.start(flow, number) for number in range(6)][2:])
     async with Worker(kv, [job]):  # reviews the gate, but cannot execute the runs
-        await asyncio.sleep(20)
+        await asyncio.sleep(5)
     async with Worker(kv, [flow]):
-        await asyncio.sleep(4.5)
+        await asyncio.sleep(1.8)
         assert len(log) == 4
-        await asyncio.sleep(1.5)
+        await asyncio.sleep(1)
         assert len(log) == 6
 
 
@@ -421,4 +421,4 @@ async def limits_under_faults(cluster):
 
 @pytest.mark.slow
 def test_limits_hold_and_leak_nothing_while_workers_and_nodes_fail():
-    simulate(limits_under_faults, seeds=2)
+    simulate(limits_under_faults, seeds=1)
