@@ -32,6 +32,11 @@ def parse_seconds(text: str) -> int:
     return int(seconds)
 
 
+def parse_delay(text: str) -> float:
+    """Seconds, possibly 0."""
+    return float(_seconds(text))
+
+
 def parse_ttl(text: str) -> float:
     """Seconds. 0 is refused, because it could mean either "now" or "never"."""
     seconds = _seconds(text)

@@ -709,6 +709,31 @@ async def test_a_rejected_signal_shows_its_reason(look: Looker) -> None:
 
 
 @pytest.mark.slow
+async def test_a_run_shows_the_limit_that_it_waits_for(look: Looker) -> None:
+    @workflow(concurrency=1)
+    async def exclusive() -> None:
+        await wait_signal("done")
+
+    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv:
+        runs = Workflows(kv)
+        await runs.start(exclusive, id="<img src=x>", priority=43)
+        await runs.start(exclusive, id="later", delay=3_600)
+        async with Worker(kv, [exclusive]):
+            page = await look.open(cluster.endpoints[0])
+            page.set_default_timeout(POLL_PATIENCE_MS)
+            await page.click("nav >> text=Workflows")
+            await says(page, "#runs", "delayed start until")
+            await says(page, "#runs", "done")
+            await runs.start(exclusive, id="behind")
+            await page.click("#runs a.key >> text=behind")
+            await says(page, "#run-facts", "concurrency limit")
+            await page.click("#run-facts a >> text=<img src=x>")
+            await says(page, "#run-facts", "Priority")
+            assert await page.locator("main img").count() == 0
+            await page.close()
+
+
+@pytest.mark.slow
 async def test_tags_filter_runs_and_published_values_stay_current(look: Looker) -> None:
     text = "<img src=x> a&b=é"
 

@@ -74,7 +74,7 @@ def test_tags_and_published_values(ctl: Kvctl) -> None:
         await publish(CONTROLS, [CONTROLS])
 
     ctl("workflows", "start", "report", "--id", "1", "--tag", f"who={CONTROLS}", "--tag", "kind=a=b")
-    ctl("workflows", "start", "report", "--id", "2", "--tag", "kind=a=b", "--delay", "3600", "--priority", "-1")
+    ctl("workflows", "start", "report", "--id", "2", "--tag", "kind=a=b", "--delay", "1h", "--priority", "-1")
     with SyncClient(ctl.endpoints) as kv, Worker(kv, [report]):
         assert Workflows(kv).published("1", CONTROLS, timeout=30) == [CONTROLS]
     text = ctl("workflows", "show", "1").stdout

@@ -66,6 +66,7 @@ async def test_waiters_pass_by_priority_and_then_by_arrival(cluster, kv, runs):
         await all_clean(cluster, kv)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_run_keeps_its_slot_while_it_waits_and_blocks_only_its_key(cluster, kv, runs):
     flow = gated(log := [], concurrency=1, limit_key=lambda label, key: key)
@@ -84,6 +85,7 @@ async def test_a_run_keeps_its_slot_while_it_waits_and_blocks_only_its_key(clust
             assert log[-1] == successor
 
 
+@pytest.mark.slow
 @simulated
 async def test_no_period_has_more_starts_than_the_rate_allows(cluster, kv, runs):
     times = []
@@ -103,6 +105,7 @@ async def test_no_period_has_more_starts_than_the_rate_allows(cluster, kv, runs)
         await all_clean(cluster, kv)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["complete", "fail", "cancel", "timeout", "delete", "damaged", "raw delete"])
 def test_every_way_out_passes_the_slot_on(way):
     async def program(cluster, kv, runs):
@@ -184,6 +187,7 @@ async def test_a_paused_run_keeps_its_slot_and_a_failed_one_queues_for_its_retry
         await runs.result("failed")
 
 
+@pytest.mark.slow
 @simulated
 async def test_children_and_cron_runs_are_limited(cluster, kv, runs):
     active, most = Counter(), Counter()
@@ -237,6 +241,7 @@ async def test_a_continued_run_keeps_its_slot_unless_its_key_changes(cluster, kv
         await all_clean(cluster, kv)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_deployment_raises_lowers_and_removes_a_limit(cluster, kv, runs):
     log = []
@@ -297,6 +302,7 @@ async def test_a_failing_limit_key_pauses_only_its_run(cluster, kv, runs):
         await reach(cluster, runs, "missing", "waiting")
 
 
+@pytest.mark.slow
 @simulated
 async def test_starts_that_a_full_worker_delays_still_count(cluster, kv, runs):
     flow = gated(log := [], rate_limit=(2, 2))

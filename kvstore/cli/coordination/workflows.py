@@ -13,6 +13,7 @@ from kvstore.base.errors import Invalid, KVError
 from kvstore.cli import failure
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_text import print_run, print_runs, visible
+from kvstore.cli.durations import parse_delay
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
@@ -77,7 +78,7 @@ def workflows() -> None:
 @click.option("--id", "run_id", metavar="ID", help="If this run exists, nothing changes. [default: random]")
 @click.option("--input", "arguments", metavar="JSON", type=parse_json, help="The workflow's one argument.")
 @click.option("--priority", type=int, default=0, show_default=True, help="Runs with a higher one go first.")
-@click.option("--delay", type=float, metavar="SECONDS", help="Begin no earlier than this.")
+@click.option("--delay", type=parse_delay, metavar="TIME", help="Begin after TIME, such as 30, 30s or 5m.")
 @tag_option("A tag by which to list the run.")
 @kvctl_command
 async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None, **options: Any) -> None:
