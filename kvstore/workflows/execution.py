@@ -455,10 +455,8 @@ class Execution:
             now = journal.now()
             expiry = None if retention is None else after(now, retention)
             plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
-            if await journal.leave(plan, status):
+            if await (journal.leave(plan, status) if error is None else self._leave(plan, status, error, raised)):
                 self.stored = outcome
-                if error is not None:
-                    self._report_stop(status, error, raised)
                 return status
 
     async def _hold(self, run: Run, failure: Failure) -> str | None:
@@ -467,10 +465,7 @@ class Execution:
         plan = transitions.pause(replace(run, crashes=0), journal.now(), failure)
         plan.conditions.append(transitions.no_message_since(run, journal.wake))
         journal.stale = True
-        if not await journal.leave(plan, "paused"):
-            return None
-        self._report_stop("paused", failure, self._replay.error)
-        return "paused"
+        return "paused" if await self._leave(plan, "paused", failure, self._replay.error) else None
 
     async def _pause(self, error: Exception) -> str:
         journal, failure = self._journal, Failure(type(error).__name__, Failure.of(error).message)
@@ -482,10 +477,18 @@ class Execution:
                     await self._cancel_child(entry.ref)
             failure = replace(failure, message=f"compensations were skipped, because {failure.message}")
             return await self._finish(Outcome("cancelled", error=failure), error)
-        await journal.leave(transitions.pause(self._run, journal.now(), failure), "paused")
-        self._report_stop("paused", failure, error)
+        await self._leave(transitions.pause(self._run, journal.now(), failure), "paused", failure, error)
         return "paused"
 
-    def _report_stop(self, status: str, failure: Failure, raised: BaseException | None) -> None:
-        tracing.fail_execution(failure)
-        logs.run_stopped(self._run, status, failure, raised, self._journal.entries.get(failure.position))
+    async def _leave(self, plan: transitions.Plan, status: str, failure: Failure, raised: BaseException | None) -> bool:
+        """Store a status that has an error, and report it."""
+        origin = self._journal.entries.get(failure.position)
+        try:
+            stored = await self._journal.leave(plan, status)
+        except asyncio.CancelledError:  # if the write applies, no other worker will report it
+            logs.run_stopped(self._run, status, failure, raised, origin, confirmed=False)
+            raise
+        if stored:
+            tracing.fail_execution(failure)
+            logs.run_stopped(self._run, status, failure, raised, origin)
+        return stored

@@ -57,15 +57,25 @@ def attempt_failed(run: Run, entry: Entry, error: BaseException) -> None:
 
 
 def run_stopped(
-    run: Run, status: str, failure: Failure, error: BaseException | None = None, origin: Entry | None = None
+    run: Run,
+    status: str,
+    failure: Failure,
+    error: BaseException | None = None,
+    origin: Entry | None = None,
+    *,
+    confirmed: bool = True,
 ) -> None:
-    """Call this once the status is stored. `origin` is the journal entry whose failure ended the run."""
+    """Call this once the write of the status has committed, or has been given up.
+
+    `origin` is the journal entry whose failure ended the run.
+    """
     step = (origin.name, origin.attempts) if origin else ("", 0)
+    what = status if status == "failed" else f"was {status}"
     log.error(
         "run %r of workflow %r %s: %s",
         run.id,
         run.name,
-        status if status == "failed" else f"was {status}",
+        what if confirmed else f"{what}, unless another worker continues it",
         _quoted(failure),
         exc_info=error,
         extra=fields(run.id, run.name, *step) | {"status": status, "error_type": failure.type},

@@ -99,12 +99,12 @@ async def test_a_pause_is_logged_and_so_is_its_cancellation(driver, caplog):
 
 
 @driven
-async def test_a_failed_run_is_logged_once_if_a_write_is_repeated(driver, caplog):
+async def test_a_failed_run_is_logged_once_whatever_happens_to_the_write(driver, caplog):
     @workflow
     async def broken():
         raise ValueError("one\ntwo\x1b[2J")
 
-    for _ in driver.faults(("response lost", "request lost", "fenced", "crash before")):
+    for _ in driver.faults(("response lost", "request lost", "fenced", "crash after")):
         caplog.clear()
         await driver.execute(await driver.start(broken), broken)
         assert failures(caplog) == [("ERROR", "failed", None, None, "ValueError")]
