@@ -46,7 +46,8 @@ def pending_runs(evidence: Evidence) -> Iterator[Finding]:
     waits: dict[str, float] = {}
     for run in backlog.oldest:
         if run.due_at is not None:
-            waits[run.name] = max(waits.get(run.name, 0), (now_ms - run.due_at) / 1_000)
+            since = max(run.due_at, run.updated_at)  # a run that has passed a limit may keep its time of arrival
+            waits[run.name] = max(waits.get(run.name, 0), (now_ms - since) / 1_000)
     for served, seconds, check, why, remedy in (
         (False, UNSERVED_SECONDS, "runs_unserved", "no worker serves them", "kvstore worker MODULE"),
         (True, LATE_SECONDS, "runs_late", "the workers are full, or lack their version", "start more workers"),
