@@ -153,15 +153,6 @@ class Client:
         self._submitter: Submitter | None = None
         self._renewer: Renewer | None = None
 
-    def _sibling(self) -> Client | None:
-        """An unopened client with the same settings, for another event loop. A custom connector cannot be shared."""
-        if self._connector is not None:
-            return None
-        sibling = object.__new__(Client)  # a copy of an open client is that client
-        vars(sibling).update(vars(self))
-        sibling._rng = sibling._runtime = sibling._submitter = sibling._renewer = None
-        return sibling
-
     # -- lifecycle
     async def open(self) -> Self:
         """Start connecting in the background, as `async with` does. The first call waits for the connection."""

@@ -8,6 +8,7 @@ Invariant: a write applies only to the claim that blocked the loop or to the nex
 from __future__ import annotations
 
 import asyncio
+import copy
 import threading
 from collections.abc import Callable
 
@@ -54,7 +55,11 @@ def _start(kv: Client, run: Run, change: Callable[[Run, int], Run], on_stored: C
         except KVError as error:
             log.warning("cannot keep stuck run %r from other workers: %s", run.id, error)
 
-    if (second := kv._sibling()) is not None:
+    try:
+        second = copy.deepcopy(kv)  # the same settings, and not open
+    except TypeError as error:  # it has a custom connector
+        log.warning("cannot keep stuck run %r from other workers: %s", run.id, error)
+    else:
         threading.Thread(target=work, args=(second,), name="kvstore-quarantine", daemon=True).start()
 
 

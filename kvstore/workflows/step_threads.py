@@ -82,6 +82,10 @@ class StepThreads:
         """Whether another plain step would have to wait for longer than a moment."""
         return self._busy + self._queued >= self._capacity or (self._queued > 0 and self._congested)
 
+    @property
+    def exhausted(self) -> bool:
+        return self.abandoned >= ABANDONED_MAX
+
     async def start(self, name: str, function: Callable[[], Any]) -> asyncio.Future[Any]:
         """Return once the function has a thread. Cancelling the future abandons the thread."""
         job = _Job(name, function, self._loop.create_future())

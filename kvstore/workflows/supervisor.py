@@ -11,7 +11,7 @@ import asyncio
 from kvstore.workflows import children
 from kvstore.workflows.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.step_threads import ABANDONED_MAX, StepThreads
+from kvstore.workflows.step_threads import StepThreads
 from kvstore.workflows.watchdog import Suspect, Watchdog
 
 THREADS_MIN = 32  # one run may have many parallel steps
@@ -26,7 +26,7 @@ class Supervisor:
     @property
     def exhausted(self) -> bool:
         """Whether abandoned threads have made the process unfit to continue."""
-        return self.threads.abandoned >= ABANDONED_MAX
+        return self.threads.exhausted
 
     def start(self) -> None:
         if not self._simulated:

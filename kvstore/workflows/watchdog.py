@@ -29,6 +29,7 @@ from kvstore.workflows.turns import Turns
 from kvstore.workflows.worker_tasks import log
 
 TICK_SECONDS = 0.1
+LIMIT_PER_TTL = 0.5  # a lease is renewed after a third of its TTL, so it survives this
 LIMIT_SECONDS_MIN = 0.5
 REST_SECONDS = 0.3  # without workflow code after an interruption, in which the loop renews the lease
 STARVED_SECONDS = 0.08  # of waiting for the GIL, as behind 16 threads that compute
@@ -85,7 +86,7 @@ class Watchdog:
     def __init__(self, lease_ttl: float, metrics: WorkerMetrics, turns: Turns) -> None:
         self.suspects: dict[FrameType, Suspect] = {}
         self._ttl = lease_ttl
-        self._limit = max(lease_ttl / 2, LIMIT_SECONDS_MIN)
+        self._limit = max(lease_ttl * LIMIT_PER_TTL, LIMIT_SECONDS_MIN)
         self._metrics = metrics
         self._turns = turns
         self._loop = asyncio.get_running_loop()
