@@ -31,6 +31,7 @@ BURST = 8  # steps that may start between two measurements
 PROBE_SECONDS = 0.002
 LAG_PER_TTL = 1 / 400  # a renewal waits for the GIL about ten times, and shares the loop with other work
 LAG_SECONDS_MIN = 0.015
+SLOWDOWN_MAX = 5  # of threads that hold the GIL on a busy machine
 LAG_DECAY = 0.7  # per measurement, because a single one may be short by chance
 
 
@@ -42,7 +43,8 @@ class LagProbe:
 
     def lag(self, slept: float) -> float:
         own = time.thread_time() - self._own
-        return min(time.monotonic() - self._wall - slept - own, time.process_time() - self._process - own)
+        others = time.process_time() - self._process - own
+        return min(time.monotonic() - self._wall - slept - own, others * SLOWDOWN_MAX)
 
 
 class _Job(Seat):
@@ -148,12 +150,16 @@ class StepThreads:
 
     def _measure(self) -> None:
         if self._queued and self._probe is None and self._busy < self._capacity and not self._simulated:
-            self._probe = self._loop.call_later(PROBE_SECONDS, self._measured, LagProbe())
+            settled = self._work.empty()  # otherwise the measurement misses steps that have yet to begin
+            self._probe = self._loop.call_later(PROBE_SECONDS, self._measured, LagProbe(), settled)
 
-    def _measured(self, probe: LagProbe) -> None:
+    def _measured(self, probe: LagProbe, settled: bool) -> None:
         self._probe = None
         self._lag = max(probe.lag(PROBE_SECONDS), self._lag * LAG_DECAY)
-        self._credit = 0 if self._congested else BURST
+        if self._congested:
+            self._credit = 0
+        elif settled:
+            self._credit = BURST
         self._dispatch()
 
     def _launch(self, job: _Job) -> None:

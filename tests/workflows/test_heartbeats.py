@@ -179,6 +179,7 @@ async def test_compensations_overtake_a_blocked_thread_only_after_its_time(clust
     async def flow(seconds, kind):
         compensate(undo)
         await asyncio.gather((timed if kind == "timed" else untimed)(seconds), *[fail()] if "fail" in kind else [])
+        await asyncio.sleep(100)
 
     async with Worker(kv, [flow]) as worker:
         for seconds, kind, overtaken in (
@@ -193,15 +194,12 @@ async def test_compensations_overtake_a_blocked_thread_only_after_its_time(clust
             await asyncio.sleep(1)
             if kind != "fail only":
                 await runs.cancel(run_id)
-            await cluster.until(lambda: is_finished(runs, run_id))  # noqa: B023
+            with pytest.raises(RunFailed if "fail" in kind else RunCancelled):
+                await runs.result(run_id)
             assert metric(worker, "abandoned_threads") == overtaken
             await asyncio.sleep(4)
             assert events == (["undone", "returned"] if overtaken else ["returned", "undone"])
             assert metric(worker, "abandoned_threads") == 0
-
-
-async def is_finished(runs, run_id):
-    return (await runs.describe(run_id)).status in ("failed", "cancelled")
 
 
 @simulated

@@ -45,14 +45,14 @@ async def test_steps_that_wait_all_start_and_steps_that_compute_do_not():
 
     def compute():
         started.append(1)
-        while not done:
+        while not done and len(started) < 60:
             pass
 
     await asyncio.gather(*(run(barrier.wait) for _ in range(100)))
-    computing = asyncio.gather(*(run(compute) for _ in range(90)))
+    computing = asyncio.gather(*(run(compute) for _ in range(60)))
     try:
-        await until(lambda: threads.full or len(started) == 90)
-        assert len(started) < 90
+        await until(lambda: threads.full or len(started) == 60)
+        assert len(started) < 60
         assert await run(os.getpid) == os.getpid()
     finally:
         done = True

@@ -113,9 +113,10 @@ def _limit_exit(code: int) -> None:
     """Python waits at exit for the threads and child processes that abandoned steps have started."""
 
     def force() -> None:
-        time.sleep(EXIT_SECONDS)
+        never = threading.Event()
+        never.wait(EXIT_SECONDS)
         if all(thread.daemon or thread is threading.main_thread() for thread in threading.enumerate()):
-            time.sleep(RELEASE_SECONDS)  # for the application's exit handlers
+            never.wait(RELEASE_SECONDS)  # for the application's exit handlers
         with suppress(OSError, ValueError):
             sys.stdout.flush()
         os._exit(code)
