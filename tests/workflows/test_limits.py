@@ -288,6 +288,25 @@ async def test_versions_share_slots_and_one_without_a_worker_blocks_nothing(clus
 
 
 @simulated
+async def test_a_limit_key_sees_decoded_arguments_and_is_not_stored(cluster, kv, _):
+    class Reversing:
+        encode = decode = staticmethod(lambda data: data[::-1])
+
+    class Service:
+        @workflow(concurrency=1, limit_key=lambda customer: customer)
+        async def serve(self, number, customer):
+            await wait_signal("go")
+
+    flow, runs = Service().serve, Workflows(kv, codec=Reversing())
+    async with Worker(kv, [flow], codec=Reversing()):
+        for number, customer in enumerate(["secret", "other"]):
+            await reach(cluster, runs, await runs.start(flow, number, customer, id=str(number)), "waiting")
+        await queued(cluster, runs, await runs.start(flow, 2, "secret", id="2"))
+        assert (await runs.describe("2")).slot_holders == ["0"]
+    assert not [item async for item in kv.scan(prefix=keys.ROOT) if b"secret" in item.key + item.value]
+
+
+@simulated
 async def test_a_failing_limit_key_pauses_only_its_run(cluster, kv, runs):
     values = {"list": [1], "none": None, "long": "é/{" * 9_000, "object": object(), "surrogate": "\ud800"}
     flow = gated([], concurrency=1, limit_key=lambda label, key: values[label])
@@ -319,7 +338,7 @@ async def test_starts_that_a_full_worker_delays_still_count(cluster, kv, runs):
 
 @pytest.mark.slow
 @simulated
-async def test_a_burst_causes_few_conflicts_and_waiters_cause_no_requests(cluster, kv, runs):
+async def test_a_burst_causes_few_conflicts_and_workers_see_no_waiters(cluster, kv, runs):
     flow = gated(log := [], concurrency=60, rate_limit=(1_000, 1))  # more slots than one read returns
     async with Worker(kv, [flow]) as one, Worker(kv, [flow]) as other:
         ids = await asyncio.gather(*(runs.start(flow, number) for number in range(150)))
