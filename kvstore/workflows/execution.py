@@ -93,6 +93,12 @@ class Execution:
         self._journal.stale = True
         self._changed.set()
 
+    def verify(self) -> None:
+        """The run may have been deleted or taken away. A fenced write finds out, and so ends the running steps."""
+        if self._running:
+            self._journal.unwritten.append(transitions.Plan([], []))
+            self._changed.set()
+
     async def run(self) -> str:
         """Return the run's new status, "continued", "released" or "lost". Cancelling the call abandons the run."""
         try:

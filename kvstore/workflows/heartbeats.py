@@ -29,7 +29,7 @@ class AttemptProgress(Progress):
     def __init__(self, journal: Journal, position: str, call: str, unwanted: Callable[[], bool]) -> None:
         self.told = False  # the step has seen that it is cancelled, so its outcome may be partial
         self.silent = False  # the heartbeat timeout has expired
-        self._journal = journal
+        self.journal = journal
         self._position = position
         self._call = call
         self._unwanted = unwanted
@@ -47,7 +47,7 @@ class AttemptProgress(Progress):
         self._beaten = True
         if details is None or self._ended or self._process != os.getpid():
             return
-        self._latest = self._journal.payloads.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
+        self._latest = self.journal.payloads.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
         if not self._writing:
             self._writing = True
             with suppress(RuntimeError):  # the loop is closed
@@ -55,14 +55,14 @@ class AttemptProgress(Progress):
 
     def earlier_details(self) -> Any:
         stored = try_decode(Heartbeat, self._earlier or b"")
-        return self._journal.payloads.decode(stored.details) if stored and stored.call == self._call else None
+        return self.journal.payloads.decode(stored.details) if stored and stored.call == self._call else None
 
     def is_cancelled(self) -> bool:
         if self._ended or self._unwanted() or (self._timeout is not None and self._timeout.expired()):
             self.told = True
         elif self._process == os.getpid():  # a forked child holds no lease
             try:
-                self._journal.check_lease()
+                self.journal.check_lease()
             except Lost:
                 self.told = True
         return self.told
@@ -83,7 +83,7 @@ class AttemptProgress(Progress):
         """Store the latest details, which the next attempt reads."""
         if (details := self._latest) is None or details == self._stored:
             return
-        journal, keys = self._journal, self._journal.keys
+        journal, keys = self.journal, self.journal.keys
         key = keys.heartbeat(self._position)
         data = journal.heartbeats[key] = encode(Heartbeat(self._call, details))
         fence = [Compare(keys.owner, "value", "==", journal.owner)]

@@ -1,7 +1,7 @@
 """Protects a worker from the code that it runs.
 
-See step_threads and turns (plain steps), watchdog (code on the event loop) and children (forked processes). On a
-simulated loop nothing is measured, so that a seed always gives the same execution.
+See step_threads and turns (plain steps), watchdog and step_tasks (code on the event loop) and children (forked
+processes). On a simulated loop nothing is measured, so that a seed always gives the same execution.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 from kvstore.workflows import children
 from kvstore.workflows.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.step_tasks import StepTasks
 from kvstore.workflows.step_threads import StepThreads
 from kvstore.workflows.watchdog import Suspect, Watchdog
 
@@ -22,6 +23,7 @@ class Supervisor:
         self._simulated: bool = getattr(asyncio.get_running_loop(), "simulated", False)
         self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
         self.watchdog = Watchdog(lease_ttl, metrics, self.threads.turns)
+        self._tasks: StepTasks | None = None
 
     @property
     def exhausted(self) -> bool:
@@ -31,10 +33,13 @@ class Supervisor:
     def start(self) -> None:
         if not self._simulated:
             children.workers.add(self)
+            self._tasks = StepTasks(self.watchdog)
             self.watchdog.start()
 
     def close(self) -> None:
         children.workers.discard(self)
+        if self._tasks is not None:
+            self._tasks.close()
         self.watchdog.close()
         self.threads.close()
 

@@ -21,7 +21,8 @@ from typing import Any
 from kvstore.workflows.context import CURRENT
 
 TURNS = 4  # per round
-COMPUTING_SECONDS = 0.004  # of processor time between two rounds: about one turn with the GIL
+FREE_SECONDS = 0.001  # of processor time per round, for threads that mostly wait
+COMPUTING_SECONDS = 0.003  # beyond that, since the thread's last turn
 QUIET_ROUNDS = 10  # with nobody waiting, before tracing ends
 _LOCKING = frozenset({"logging", "importlib", "prometheus_client", "opentelemetry"})  # the loop may need their locks
 
@@ -86,9 +87,11 @@ class Turns:
             seat.wakeup.set()
 
     def _take(self, seat: Seat) -> None:
-        before, seat.used = seat.used, time.thread_time()
-        if seat.used - before < COMPUTING_SECONDS or self._process != os.getpid() or _may_hold_lock(sys._getframe()):
+        used = time.thread_time()
+        seat.used = min(seat.used + FREE_SECONDS, used)
+        if used - seat.used < COMPUTING_SECONDS or self._process != os.getpid() or _may_hold_lock(sys._getframe()):
             return
+        seat.used = used
         context, seat.wakeup = CURRENT.get(), threading.Event()
         self._waiting.append(seat)
         if context is not None:

@@ -210,6 +210,7 @@ class Membership:
 
     async def _watch(self, partition: int) -> None:
         heads, runner = self._heads[partition], self._runner
+        own = keys.held_prefix(partition, self.id)
         async with self._kv.watch(start=min(heads), end=keys.prefix_end(keys.held_prefix(partition))) as events:
             # Anything may have happened since an earlier watch failed.
             await self._reset_heads(partition)
@@ -223,6 +224,8 @@ class Membership:
                         runner.held(held[1], event.version)
                     elif held[0] not in self._peers:
                         runner.recovery.request(partition)
+                elif event.key.startswith(own) and (held := keys.parse_held(event.key)):
+                    runner.released(held[1])
 
     async def _reset_heads(self, partition: int) -> None:
         """Where priorities are not in use, one read covers all the ranked ranges."""

@@ -71,6 +71,12 @@ class Runner:
         elif _bucket(run_id) in self._uncertain:
             self.recovery.request(RunKeys(run_id).partition)
 
+    def released(self, run_id: str) -> None:
+        """This worker's held key was deleted, usually by the execution itself."""
+        for claim in self._claims.get(run_id, ()):
+            if claim.execution is not None:
+                claim.execution.verify()
+
     def notify_all(self, partition: int) -> None:
         for run_id, claims in self._claims.items():
             if RunKeys(run_id).partition == partition:

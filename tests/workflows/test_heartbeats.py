@@ -139,6 +139,22 @@ async def test_steps_see_each_kind_of_cancellation_and_their_results_are_discard
 
 
 @simulated
+async def test_a_thread_sees_that_its_run_was_deleted(cluster, kv, runs):
+    def body():
+        while not current().cancelled:
+            yield 0.05
+        seen.append(True)
+
+    seen = []
+    async with Worker(kv, [flow := calling(both_kinds(body)[0])]):
+        await reach(cluster, runs, run_id := await runs.start(flow), "running")
+        await asyncio.sleep(1)
+        await runs.delete(run_id, force=True)
+        await asyncio.sleep(1)
+        assert seen == [True]
+
+
+@simulated
 async def test_a_shielded_step_that_stopped_early_runs_again(cluster, kv, runs):
     @step
     def count():

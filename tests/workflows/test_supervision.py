@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually, until
-from kvstore.workflows import RunPaused, Worker, Workflows, now, sleep, step, watchdog, workflow
+from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, now, sleep, step, watchdog, workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.step_threads import StepThreads
 from kvstore.workflows.turns import TURNS, Seat, Turns
@@ -157,7 +157,10 @@ def test_a_call_that_cannot_be_interrupted_is_kept_from_other_workers(cluster, c
 
     @step
     async def block():
-        release.wait()
+        async def in_a_task():
+            release.wait()
+
+        await asyncio.create_task(in_a_task())
 
     @workflow(name=where)
     async def flow():
@@ -173,6 +176,20 @@ def test_a_call_that_cannot_be_interrupted_is_kept_from_other_workers(cluster, c
         runs.retry(run_id)
         runs.result(run_id, timeout=120)
     assert f"is stuck: {where}" in caplog.text
+
+
+def test_a_task_of_a_step_cannot_stop_the_loop(cluster):
+    @step(retries=0)
+    async def leave():
+        await asyncio.gather(asyncio.to_thread(sys.exit, 0))
+
+    @workflow
+    async def leaving():
+        await leave()
+
+    with cluster.sync_client() as kv, Worker(kv, [leaving], lease_ttl=TTL) as worker:  # noqa: SIM117
+        with pytest.raises(RunFailed, match="raised SystemExit"):
+            worker.runs.result(worker.runs.start(leaving))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -209,10 +226,8 @@ from kvstore.workflows import step, watchdog, workflow
 
 @step(retries=0)
 async def misbehave(kind):
-    async def leave():
-        sys.exit(0)
     if kind == "exit":
-        await asyncio.gather(leave())
+        return asyncio.get_running_loop().call_soon(sys.exit, 0) and None
     re.match("(a+)+$", "a" * 80 + "b")  # keeps the GIL
 
 @workflow
@@ -236,7 +251,7 @@ async def test_the_command_survives_sys_exit_and_ends_while_its_loop_is_blocked(
         async with cluster.client() as kv:
             runs = Workflows(kv)
             await runs.start("unruly", "exit")
-            await process.stderr.readuntil(b"and will not be retried")
+            await process.stderr.readuntil(b"the worker continues")
             await runs.start("unruly", "match")
         await process.stderr.readuntil(b"is stuck: async step 'misbehave'")
         process.terminate()
