@@ -76,7 +76,7 @@ class Interrupter:
     def interrupt(self, catching: list[FrameType]) -> None:
         """`catching` are frames whose handlers must not run. This also skips their cleanup, so it is a last resort."""
         if catching:
-            _stubborn[self.thread] = [frame for frame in catching if not _is_library(frame)]
+            _stubborn[self.thread] = [frame for frame in catching if not is_library(frame)]
         if SIGNAL is not None and self in self._main and signal.getsignal(SIGNAL) is _on_signal:
             signal.pthread_kill(self.thread, SIGNAL)
         elif self._applies(sys._current_frames().get(self.thread)):
@@ -102,6 +102,6 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
         raise Interrupted
 
 
-def _is_library(frame: FrameType) -> bool:
+def is_library(frame: FrameType) -> bool:
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     return package == "kvstore" or package in sys.stdlib_module_names

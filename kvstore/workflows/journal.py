@@ -150,7 +150,7 @@ class Journal:
             entry = replace(entry, rules=self.rules)
         self.remember(entry)
         plan = Plan([], [Put(0, self.keys.entry(entry.position), encode(entry))])
-        ended = self.heartbeats and entry.status in ("completed", "cancelled")
+        ended = bool(self.heartbeats) and entry.status in ("completed", "cancelled")
         if ended and self.heartbeats.pop(key := self.keys.heartbeat(entry.position), None):
             plan.then.append(Delete(0, key))
         self.unwritten.append(plan if together is None else plan | together)

@@ -147,10 +147,11 @@ else:  # only the C API can trace another thread
         ("_PyEval_SetTrace", ctypes.pythonapi)
     )
 
-    @_TraceFunction
-    def _c_trap(*_: object) -> int:
+    def _on_event(*_: object) -> int:
         _trap()
         return 0
+
+    _c_trap = _TraceFunction(_on_event)
 
     def _set_traps(seats: dict[int, Seat]) -> None:
         for seat in seats.values():

@@ -20,7 +20,7 @@ from types import FrameType
 
 from kvstore.runs.records import Failure
 from kvstore.workflows import logs, quarantine
-from kvstore.workflows.interrupts import Interrupter, is_ctrl_c
+from kvstore.workflows.interrupts import Interrupter, is_ctrl_c, is_library
 from kvstore.workflows.journal import Journal, Lost
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.scheduler import CannotContinue
@@ -129,7 +129,7 @@ class Watchdog:
 
     def _find(self, frame: FrameType | None) -> tuple[Suspect | None, list[FrameType]]:
         """The suspect on this stack and the frames above it, innermost first."""
-        frames = []
+        frames: list[FrameType] = []
         while frame is not None and frame.f_code is not Suspect.__exit__.__code__:
             if (suspect := self.suspects.get(frame)) is not None:
                 return suspect, frames
@@ -190,9 +190,8 @@ class Watchdog:
 
     def _report(self, suspect: Suspect | None, frames: list[FrameType], seconds: float) -> str:
         lines = ((frame, frame.f_lineno or 0) for frame in reversed(frames[:STACK_FRAMES_MAX]))
-        summary = traceback.StackSummary.extract(lines)
-        stack = "".join(summary.format()).rstrip()
-        where = f" at {summary[-1].filename}:{summary[-1].lineno}" if summary else ""
+        stack = "".join(traceback.StackSummary.extract(lines).format()).rstrip()
+        where = next((f" at {one.f_code.co_filename}:{one.f_lineno}" for one in frames if not is_library(one)), "")
         if suspect is None:
             log.warning("the worker's event loop has been blocked for %.1f s:\n%s", seconds, stack)
             return "unknown"
