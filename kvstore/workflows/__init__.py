@@ -1,6 +1,7 @@
 """Durable workflows: functions that survive crashes, because their progress is journalled in the store.
 
-Read first: definitions and primitives (the API), replay (determinism), execution (one run), worker (many runs).
+Read first: definitions, primitives and client (the API), then engine/ (one run), and worker and dispatching/ (many).
+values/ encodes and copies data, and supervision/ protects the worker from user code.
 See docs/workflows.md for usage, and kvstore.runs for the stored format.
 
 Invariant: a journalled step never runs again. An interrupted one may, with the same idempotency key.
@@ -29,8 +30,6 @@ from kvstore.workflows.errors import (
     UnreadableRecord,
     WorkflowError,
 )
-from kvstore.workflows.payload import Codec
-from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.primitives import (
     Cancelled,
     compensate,
@@ -42,6 +41,8 @@ from kvstore.workflows.primitives import (
     wait_signal,
 )
 from kvstore.workflows.testing import step_context
+from kvstore.workflows.values.hints import Converter
+from kvstore.workflows.values.payload import Codec
 from kvstore.workflows.worker import Worker
 
 __all__ = [

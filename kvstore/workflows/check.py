@@ -22,14 +22,14 @@ from kvstore.runs.records import FINISHED, Failure, Run, decode
 from kvstore.runs.rules import RULES
 from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.dispatching.membership import Settings
+from kvstore.workflows.dispatching.runner import Catalog
+from kvstore.workflows.engine.journal import Journal
+from kvstore.workflows.engine.replay import Replay
 from kvstore.workflows.errors import UnreadableRecord, WorkflowError
-from kvstore.workflows.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.replay import Replay
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.watchdog import RunStuck
-from kvstore.workflows.worker_membership import Settings
-from kvstore.workflows.worker_runner import Catalog
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.supervision.watchdog import RunStuck
 
 PROBLEMS_MAX = 10_000
 REASON_CHARACTERS_MAX = 1_000

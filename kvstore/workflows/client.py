@@ -20,12 +20,13 @@ from kvstore.runs.options import StartOptions
 from kvstore.runs.records import Run, Status, decode
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
-from kvstore.workflows import payload, tracing
+from kvstore.workflows import tracing
 from kvstore.workflows.client_types import typed_result, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
-from kvstore.workflows.payload_hints import Converter
 from kvstore.workflows.published import wait_published
+from kvstore.workflows.values import payload
+from kvstore.workflows.values.hints import Converter
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
 

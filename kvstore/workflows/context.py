@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.runs.records import Run
 from kvstore.workflows import logs
-from kvstore.workflows.payload import PLAIN, Payloads
+from kvstore.workflows.values.payload import PLAIN, Payloads
 
 
 class Progress:

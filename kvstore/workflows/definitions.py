@@ -28,14 +28,15 @@ from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry
-from kvstore.workflows import failures, methods, testing
+from kvstore.workflows import methods, testing
 from kvstore.workflows.context import CURRENT
-from kvstore.workflows.copies import copy_arguments
 from kvstore.workflows.cron_schedule import Schedule
+from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit
-from kvstore.workflows.payload import Signature
-from kvstore.workflows.replay import Replay, running
+from kvstore.workflows.values import failures
+from kvstore.workflows.values.copies import copy_arguments
+from kvstore.workflows.values.payload import Signature
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

@@ -11,13 +11,13 @@ from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import PUBLISHED_BYTES_MAX
-from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT
-from kvstore.workflows.copies import shared_under_rules_0
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
+from kvstore.workflows.engine.replay import ContinueAsNew, running
+from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.replay import ContinueAsNew, running
-from kvstore.workflows.variables import within
+from kvstore.workflows.values import payload
+from kvstore.workflows.values.copies import shared_under_rules_0
 
 P = ParamSpec("P")
 T = TypeVar("T")

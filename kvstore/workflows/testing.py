@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, Progress, RunContext
-from kvstore.workflows.payload_hints import Converter
-from kvstore.workflows.step_clients import PLAIN
+from kvstore.workflows.engine.step_clients import PLAIN
+from kvstore.workflows.values import payload
+from kvstore.workflows.values.hints import Converter
 
 
 class StepRecord(Progress):

@@ -15,17 +15,17 @@ from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource, bridged
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs.records import Run
-from kvstore.workflows import step_clients
 from kvstore.workflows.check import CheckReport, RunProblem, check_runs
 from kvstore.workflows.client import Ending, Workflows
-from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.dispatching.cron import Cron
+from kvstore.workflows.dispatching.membership import Membership, Settings
+from kvstore.workflows.dispatching.runner import Catalog
+from kvstore.workflows.engine import step_clients
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.payload import Codec, Payloads
-from kvstore.workflows.payload_hints import Converter
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.worker_membership import Membership, Settings
-from kvstore.workflows.worker_runner import Catalog
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.values.hints import Converter
+from kvstore.workflows.values.payload import Codec, Payloads
 from kvstore.workflows.worker_tasks import Retrier, log
 
 CONCURRENCY = 100

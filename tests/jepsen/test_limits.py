@@ -21,7 +21,7 @@ CANCELLED_RUNS_KEEP_THEIR_SLOTS = (
         "if key not in after]",
         "if key not in after and not (new and new.status == 'cancelled')]",
     ),
-    Edit("kvstore.workflows.worker_gates:Gatekeeper._free_orphan", "if not (held :=", "if True or (held :="),
+    Edit("kvstore.workflows.dispatching.gatekeeper:Gatekeeper._free_orphan", "if not (held :=", "if True or (held :="),
 )
 
 

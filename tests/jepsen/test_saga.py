@@ -17,10 +17,10 @@ from jepsen.saga.orders import Orders
 from kvstore.workflows import Worker
 
 LEASE_SECONDS = 2
-COMMIT = "kvstore.workflows.attempt:Attempt._transaction"
+COMMIT = "kvstore.workflows.engine.attempt:Attempt._transaction"
 NO_LEASE_CHECK = (
-    Edit("kvstore.workflows.journal:Journal.check_lease", "self._lost()", "False"),
-    Edit("kvstore.workflows.worker_membership:Membership.wait_lost", "await ", "await asyncio.sleep(20); await "),
+    Edit("kvstore.workflows.engine.journal:Journal.check_lease", "self._lost()", "False"),
+    Edit("kvstore.workflows.dispatching.membership:Membership.wait_lost", "await ", "await asyncio.sleep(20); await "),
 )
 NO_FENCE = (Edit(COMMIT, "owner != journal.owner", "False"),)
 JOURNAL_AFTER_COMMIT = (

@@ -8,8 +8,8 @@ import itertools
 from kvstore.client import Timeout, Unavailable
 from kvstore.runs import control, store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.workflows import payload
-from kvstore.workflows.execution import Execution
+from kvstore.workflows.engine.execution import Execution
+from kvstore.workflows.values import payload
 from tests.service.test_watch import run
 
 FAULTS = ("crash before", "crash after", "response lost", "request lost", "fenced", "drain", "pause")

@@ -18,17 +18,17 @@ from kvstore.workflows import (
     Worker,
     Workflows,
     compensate,
-    continuation,
     continue_as_new,
     current,
-    payload,
     publish,
     sleep,
     step,
     wait_signal,
     workflow,
 )
-from kvstore.workflows.execution import Execution
+from kvstore.workflows.engine import continuation
+from kvstore.workflows.engine.execution import Execution
+from kvstore.workflows.values import payload
 from tests.workflows.driver import driven
 from tests.workflows.simulated import metric, serve, simulated, work
 

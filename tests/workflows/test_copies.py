@@ -18,7 +18,7 @@ import pytest
 
 from kvstore.runs.rules import GUARD, RULES
 from kvstore.workflows import compensate, sleep, step, workflow
-from kvstore.workflows.copies import copy_arguments
+from kvstore.workflows.values.copies import copy_arguments
 from tests.workflows.driver import driven
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from kvstore.client import Conflict
 from kvstore.runs.records import Failure
-from kvstore.workflows import compensate, current, failures, sleep, step, workflow
+from kvstore.workflows import compensate, current, sleep, step, workflow
+from kvstore.workflows.values import failures
 
 
 async def function(x):

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.client import Item, Page, Unavailable
 from kvstore.runs.keys import expiry_prefix, stamp
-from kvstore.workflows.dispatch_head import KEYS_MAX, KEYS_MIN, Head
+from kvstore.workflows.dispatching.head import KEYS_MAX, KEYS_MIN, Head
 
 PREFIX = expiry_prefix(0)
 

@@ -24,8 +24,8 @@ from kvstore.workflows import (
     wait_signal,
     workflow,
 )
-from kvstore.workflows.dispatch import Dispatcher
-from kvstore.workflows.dispatch_head import Head
+from kvstore.workflows.dispatching.dispatcher import Dispatcher
+from kvstore.workflows.dispatching.head import Head
 from kvstore.workflows.worker_tasks import Retrier
 from tests.workflows.simulated import job, metric, reach, simulated, work
 

@@ -31,10 +31,11 @@ import yarl
 from kvstore.client import Conflict
 from kvstore.runs.records import Failure
 from kvstore.runs.rules import GUARD
-from kvstore.workflows import exception_snapshots, sleep, step, workflow
+from kvstore.workflows import sleep, step, workflow
 from kvstore.workflows.errors import WorkflowError
-from kvstore.workflows.snapshots import Reader
-from kvstore.workflows.unstored import Unstored
+from kvstore.workflows.values import exception_snapshots
+from kvstore.workflows.values.snapshots import Reader
+from kvstore.workflows.values.unstored import Unstored
 from tests.workflows.driver import driven
 
 

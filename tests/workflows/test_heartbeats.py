@@ -8,8 +8,9 @@ import pytest
 
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, step_threads, workflow
-from kvstore.workflows.supervisor import THREADS_MIN
+from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, workflow
+from kvstore.workflows.supervision import step_threads
+from kvstore.workflows.supervision.supervisor import THREADS_MIN
 from tests.workflows.simulated import job, metric, reach, serve, simulated
 
 

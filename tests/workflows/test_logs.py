@@ -7,19 +7,9 @@ import pytest
 
 from kvstore.runs import transitions
 from kvstore.runs.store import require
-from kvstore.workflows import (
-    RunError,
-    Worker,
-    compensate,
-    continue_as_new,
-    current,
-    execution,
-    sleep,
-    step,
-    wait_signal,
-    workflow,
-)
-from kvstore.workflows.worker_recovery import CRASHES_MAX
+from kvstore.workflows import RunError, Worker, compensate, continue_as_new, current, sleep, step, wait_signal, workflow
+from kvstore.workflows.dispatching.recovery import CRASHES_MAX
+from kvstore.workflows.engine import execution
 from tests.workflows.driver import driven
 from tests.workflows.simulated import job, reach, simulated, work
 

@@ -13,12 +13,12 @@ from kvstore.workflows import (
     Worker,
     Workflows,
     compensate,
-    payload,
     sleep,
     step,
     wait_signal,
     workflow,
 )
+from kvstore.workflows.values import payload
 from tests.workflows.driver import driven
 from tests.workflows.simulated import reach, simulated
 

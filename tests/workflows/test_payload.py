@@ -9,8 +9,8 @@ from decimal import Decimal
 import msgspec
 import pytest
 
-from kvstore.workflows import payload
 from kvstore.workflows.errors import PayloadError, PayloadTooLarge
+from kvstore.workflows.values import payload
 
 
 class Line(msgspec.Struct):

@@ -17,8 +17,8 @@ import pydantic
 import pytest
 
 from kvstore.runs import envelope, records, views
-from kvstore.workflows import payload
 from kvstore.workflows.errors import PayloadError
+from kvstore.workflows.values import payload
 
 T = TypeVar("T")
 TOKYO = datetime(2027, 1, 1, 8, tzinfo=timezone(timedelta(hours=9)))

@@ -17,13 +17,13 @@ from kvstore.workflows import (
     Worker,
     continue_as_new,
     current,
-    payload,
     publish,
     sleep,
     step,
     wait_signal,
     workflow,
 )
+from kvstore.workflows.values import payload
 from tests.workflows.driver import driven
 from tests.workflows.simulated import simulated, work
 

@@ -16,15 +16,14 @@ from kvstore.workflows import (
     RunFailed,
     compensate,
     current,
-    journal,
     now,
     patched,
-    replay,
     sleep,
     step,
     wait_signal,
     workflow,
 )
+from kvstore.workflows.engine import journal, replay
 from tests.workflows.driver import driven
 
 CRASH = ["crash after"]

@@ -13,10 +13,11 @@ import pytest
 
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually, until
-from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, now, sleep, step, watchdog, workflow
+from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, now, sleep, step, workflow
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.step_threads import StepThreads
-from kvstore.workflows.turns import TURNS, Seat, Turns
+from kvstore.workflows.supervision import watchdog
+from kvstore.workflows.supervision.step_threads import StepThreads
+from kvstore.workflows.supervision.turns import TURNS, Seat, Turns
 from tests.workflows.simulated import job, metric
 
 pytestmark = pytest.mark.slow
@@ -222,7 +223,9 @@ PROGRAM = """
 import asyncio, re, sys
 from kvstore.cli.main import kvstore
 from kvstore.cli.server import worker_process
-from kvstore.workflows import step, watchdog, workflow
+from kvstore.workflows import step
+from kvstore.workflows.supervision import watchdog
+from kvstore.workflows import workflow
 
 @step(retries=0)
 async def misbehave(kind):

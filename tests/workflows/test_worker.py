@@ -9,7 +9,7 @@ from kvstore.client import Client, Compacted, Scan, Timeout, Watch
 from kvstore.runs import keys, transitions
 from kvstore.runs.store import find
 from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, step, wait_signal, workflow
-from kvstore.workflows.worker_recovery import CRASHES_MAX
+from kvstore.workflows.dispatching.recovery import CRASHES_MAX
 from tests.workflows.simulated import job, metric, reach, serve, simulated, work
 
 

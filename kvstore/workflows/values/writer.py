@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
-from kvstore.workflows.payload_hints import Converter, field_names, is_model, is_record, needs_converter, stored_names
+from kvstore.workflows.values.hints import Converter, field_names, is_model, is_record, needs_converter, stored_names
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})

@@ -20,16 +20,16 @@ from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions
 from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
 from kvstore.workflows.client import Ending
-from kvstore.workflows.cron import Cron
-from kvstore.workflows.dispatch import Dispatcher, takeover_delay
-from kvstore.workflows.dispatch_head import Due, Head
+from kvstore.workflows.dispatching.cron import Cron
+from kvstore.workflows.dispatching.dispatcher import Dispatcher, takeover_delay
+from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
+from kvstore.workflows.dispatching.head import Due, Head
+from kvstore.workflows.dispatching.policies import Policies
+from kvstore.workflows.dispatching.recovery import delete_orphan
+from kvstore.workflows.dispatching.runner import Catalog, Runner
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.payload import PLAIN, Payloads
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.worker_gates import Gatekeeper
-from kvstore.workflows.worker_policies import Policies
-from kvstore.workflows.worker_recovery import delete_orphan
-from kvstore.workflows.worker_runner import Catalog, Runner
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import Retrier, now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes

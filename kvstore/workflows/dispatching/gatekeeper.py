@@ -18,11 +18,11 @@ from kvstore.runs.records import Failure, Run, Ticket, try_decode
 from kvstore.runs.transitions import Stored, move, with_status
 from kvstore.workflows import flow, logs
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.dispatch_head import Due
+from kvstore.workflows.dispatching.head import Due
+from kvstore.workflows.dispatching.policies import Policies
+from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.payload import Payloads
-from kvstore.workflows.worker_policies import Policies
-from kvstore.workflows.worker_recovery import delete_orphan
+from kvstore.workflows.values.payload import Payloads
 from kvstore.workflows.worker_tasks import now_ms
 
 REMINDERS_MAX = 400  # per review

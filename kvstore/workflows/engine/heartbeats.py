@@ -16,7 +16,7 @@ from kvstore.client import Compare, KVError, Put
 from kvstore.recipes.tasks import spawn
 from kvstore.runs.records import Heartbeat, encode, try_decode
 from kvstore.workflows.context import Progress
-from kvstore.workflows.journal import Journal, Lost, is_outage, log
+from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
 
 DETAILS_BYTES_MAX = 16 * 1024
 WRITE_SECONDS = 1.0  # between two writes of one attempt

@@ -21,11 +21,12 @@ from msgspec.structs import replace
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, rules_of
-from kvstore.workflows import payload, wait_for
 from kvstore.workflows.context import CURRENT, RunContext, digest
+from kvstore.workflows.engine import wait_for
+from kvstore.workflows.engine.scheduler import Scheduler, Unloaded
+from kvstore.workflows.engine.variables import detach_decimal
 from kvstore.workflows.errors import NonDeterminism, is_deliberate
-from kvstore.workflows.scheduler import Scheduler, Unloaded
-from kvstore.workflows.variables import detach_decimal
+from kvstore.workflows.values import payload
 
 STEPS = ("step", "compensation")
 OWN_CODE = "code"  # the position of a held failure that came from no entry

@@ -12,10 +12,10 @@ from kvstore.client import Put
 from kvstore.runs.records import Entry, Failure, encode
 from kvstore.runs.rules import GUARD, guard
 from kvstore.runs.transitions import Plan
+from kvstore.workflows.engine.journal import Journal, log
+from kvstore.workflows.engine.replay import Call
+from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.journal import Journal, log
-from kvstore.workflows.replay import Call
-from kvstore.workflows.scheduler import CannotContinue
 
 
 def misfit(journal: Journal, call: Call, entry: Entry) -> Failure | None:

@@ -23,7 +23,7 @@ from typing import Any
 from kvstore.workflows import logs
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.turns import Seat, Turns
+from kvstore.workflows.supervision.turns import Seat, Turns
 from kvstore.workflows.worker_tasks import log
 
 ABANDONED_MAX = 1_000  # threads that are replaced; further ones reduce the pool

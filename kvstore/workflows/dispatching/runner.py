@@ -22,13 +22,13 @@ from kvstore.runs.records import Failure, Run
 from kvstore.workflows import logs, tracing
 from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.dispatch_head import Due
-from kvstore.workflows.execution import Execution
+from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
+from kvstore.workflows.dispatching.head import Due
+from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
+from kvstore.workflows.engine.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.payload import PLAIN, Payloads
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.worker_gates import Gatekeeper
-from kvstore.workflows.worker_recovery import Recovery, delete_orphan
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
 
 CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately

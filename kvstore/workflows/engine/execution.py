@@ -23,17 +23,19 @@ from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
 from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.runs.rules import GUARD, guard
-from kvstore.workflows import continuation, logs, payload, signals, tracing
-from kvstore.workflows.attempt import Attempt, after
+from kvstore.workflows import logs, tracing
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.engine import continuation, signals
+from kvstore.workflows.engine.attempt import Attempt, after
+from kvstore.workflows.engine.journal import Journal, Lost
+from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay, label
+from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
-from kvstore.workflows.journal import Journal, Lost
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.replay import STEPS, Call, Outcome, Replay, label
-from kvstore.workflows.scheduler import CannotContinue
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.watchdog import RunStuck
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.supervision.watchdog import RunStuck
+from kvstore.workflows.values import payload
 
 PARALLEL_STEPS_MAX = 100
 RESIDENT_MS = 100  # a shorter wait does not suspend the run

@@ -13,8 +13,8 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import PUBLISHED_MAX
 from kvstore.runs.records import Published, Run, encode
 from kvstore.runs.transitions import Plan
+from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import PayloadTooLarge
-from kvstore.workflows.scheduler import CannotContinue
 
 _TOO_MANY = f"a run can publish under {PUBLISHED_MAX} names at most: put related values in one dict"
 

@@ -15,9 +15,9 @@ from typing import Any, cast
 import msgspec
 
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
-from kvstore.workflows import snapshots
-from kvstore.workflows.snapshots import STAND_IN, find_class, package_of
-from kvstore.workflows.unstored import Unstored, probing, refuse
+from kvstore.workflows.values import snapshots
+from kvstore.workflows.values.snapshots import STAND_IN, find_class, package_of
+from kvstore.workflows.values.unstored import Unstored, probing, refuse
 
 BUDGET_BYTES = 96 * 1024
 SMALL_BYTES = 256

@@ -26,7 +26,7 @@ from uuid import UUID
 
 import msgspec
 
-from kvstore.workflows.unstored import Unstored
+from kvstore.workflows.values.unstored import Unstored
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _CONSTANTS = (

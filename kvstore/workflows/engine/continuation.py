@@ -15,9 +15,9 @@ from kvstore.runs import generations, store, transitions
 from kvstore.runs.keys import prefix_end
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.engine.journal import Journal, Lost
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.journal import Journal, Lost
-from kvstore.workflows.payload import Payloads
+from kvstore.workflows.values.payload import Payloads
 
 BATCH_KEYS = 500
 

@@ -13,7 +13,7 @@ from contextvars import copy_context
 from functools import partial
 
 from kvstore.client import Client, Invalid, TooLarge
-from kvstore.workflows.dispatch_head import Due, Head
+from kvstore.workflows.dispatching.head import Due, Head
 from kvstore.workflows.worker_tasks import Retrier, now_ms, timer_seconds
 
 TAKEOVER_MS = 250

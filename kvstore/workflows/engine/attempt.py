@@ -14,17 +14,19 @@ from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthen
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
-from kvstore.workflows import failures, logs, step_clients, tracing
-from kvstore.workflows.children import Unforked
+from kvstore.workflows import logs, tracing
 from kvstore.workflows.context import CURRENT, Progress, RunContext, digest
 from kvstore.workflows.definitions import Invocation
+from kvstore.workflows.engine import step_clients
+from kvstore.workflows.engine.heartbeats import AttemptProgress
+from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
+from kvstore.workflows.engine.replay import Call
+from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
-from kvstore.workflows.heartbeats import AttemptProgress
-from kvstore.workflows.interrupts import is_ctrl_c
-from kvstore.workflows.journal import Journal, Lost, is_outage, log
-from kvstore.workflows.replay import Call
-from kvstore.workflows.supervisor import Supervisor
-from kvstore.workflows.variables import within
+from kvstore.workflows.supervision.forks import Unforked
+from kvstore.workflows.supervision.interrupts import is_ctrl_c
+from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.values import failures
 
 E = TypeVar("E", Entry, Entry | None)
 

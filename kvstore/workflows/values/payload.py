@@ -1,6 +1,6 @@
 """Encodes arguments, results and signal values as MessagePack. See kvstore.runs.envelope for the stored forms.
 
-Plain values take one call of msgspec in each direction. Only the others pass through payload_writer and payload_reader.
+Plain values take one call of msgspec in each direction. Only the others pass through writer and reader.
 
 Invariant: stored bytes never select a class. Only the reader's type hints do.
 Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
@@ -27,12 +27,12 @@ import msgspec
 from kvstore.runs import envelope
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX
 from kvstore.runs.views import value_of
-from kvstore.workflows import payload_hints as hints
+from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
-from kvstore.workflows.payload_hints import Converter
-from kvstore.workflows.payload_reader import Noted, Reader, unwrap
-from kvstore.workflows.payload_writer import Writer
-from kvstore.workflows.scheduler import Scheduler
+from kvstore.workflows.values import hints
+from kvstore.workflows.values.hints import Converter
+from kvstore.workflows.values.reader import Noted, Reader, unwrap
+from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
     "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, a msgspec.Struct or a pydantic "

@@ -25,8 +25,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from kvstore.workflows.copies import declares_fields
-from kvstore.workflows.unstored import Unstored
+from kvstore.workflows.values.copies import declares_fields
+from kvstore.workflows.values.unstored import Unstored
 
 DEPTH_MAX = 16
 STAND_IN = "__kvstore_stand_in__"  # marks the subclasses that are made to rebuild an exception

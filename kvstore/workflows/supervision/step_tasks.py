@@ -12,10 +12,10 @@ from collections.abc import Coroutine
 from typing import Any
 
 from kvstore.workflows.context import CURRENT
-from kvstore.workflows.heartbeats import AttemptProgress
-from kvstore.workflows.interrupts import Interrupted, is_ctrl_c
-from kvstore.workflows.journal import Journal
-from kvstore.workflows.watchdog import Suspect, Watchdog
+from kvstore.workflows.engine.heartbeats import AttemptProgress
+from kvstore.workflows.engine.journal import Journal
+from kvstore.workflows.supervision.interrupts import Interrupted, is_ctrl_c
+from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
 
 
 class StepTasks:

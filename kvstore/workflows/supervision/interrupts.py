@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from kvstore.workflows.scheduler import Unloaded
+from kvstore.workflows.engine.scheduler import Unloaded
 
 SIGNAL: int | None = getattr(signal, "SIGURG", None)  # ignored by default, so a late one is harmless
 

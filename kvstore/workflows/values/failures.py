@@ -18,11 +18,11 @@ import msgspec
 
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX, PAYLOAD_BYTES_MAX
 from kvstore.runs.records import Failure
-from kvstore.workflows import exception_snapshots
-from kvstore.workflows.exception_snapshots import Snapshot
+from kvstore.workflows.values import exception_snapshots
+from kvstore.workflows.values.exception_snapshots import Snapshot
 
 if TYPE_CHECKING:
-    from kvstore.workflows.replay import Replay
+    from kvstore.workflows.engine.replay import Replay
 
 FIELDS_MAX = 32
 FIELD_BYTES_MAX = 4_096

@@ -37,12 +37,12 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Message, Run, encode
 from kvstore.runs.rules import RULES, rules_of
 from kvstore.runs.transitions import Plan
-from kvstore.workflows.payload import PLAIN, Payloads
-from kvstore.workflows.publications import Publications
-from kvstore.workflows.scheduler import CannotContinue
+from kvstore.workflows.engine.publications import Publications
+from kvstore.workflows.engine.scheduler import CannotContinue
+from kvstore.workflows.values.payload import PLAIN, Payloads
 
 T = TypeVar("T")
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvstore.workflows.journal")
 
 BATCH_ENTRIES_MAX = 100
 BATCH_BYTES = 512 * 1024

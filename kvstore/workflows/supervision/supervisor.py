@@ -1,6 +1,6 @@
 """Protects a worker from the code that it runs.
 
-See step_threads and turns (plain steps), watchdog and step_tasks (code on the event loop) and children (forked
+See step_threads and turns (plain steps), watchdog and step_tasks (code on the event loop) and forks (child
 processes). On a simulated loop nothing is measured, so that a seed always gives the same execution.
 """
 
@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.workflows import children
-from kvstore.workflows.journal import Journal
+from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.step_tasks import StepTasks
-from kvstore.workflows.step_threads import StepThreads
-from kvstore.workflows.watchdog import Suspect, Watchdog
+from kvstore.workflows.supervision import forks
+from kvstore.workflows.supervision.step_tasks import StepTasks
+from kvstore.workflows.supervision.step_threads import StepThreads
+from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
 
 THREADS_MIN = 32  # one run may have many parallel steps
 
@@ -32,12 +32,12 @@ class Supervisor:
 
     def start(self) -> None:
         if not self._simulated:
-            children.workers.add(self)
+            forks.workers.add(self)
             self._tasks = StepTasks(self.watchdog)
             self.watchdog.start()
 
     def close(self) -> None:
-        children.workers.discard(self)
+        forks.workers.discard(self)
         if self._tasks is not None:
             self._tasks.close()
         self.watchdog.close()

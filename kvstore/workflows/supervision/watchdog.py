@@ -19,13 +19,14 @@ from pathlib import Path
 from types import FrameType
 
 from kvstore.runs.records import Failure
-from kvstore.workflows import logs, quarantine
-from kvstore.workflows.interrupts import Interrupter, is_ctrl_c, is_library
-from kvstore.workflows.journal import Journal, Lost
+from kvstore.workflows import logs
+from kvstore.workflows.engine.journal import Journal, Lost
+from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.scheduler import CannotContinue
-from kvstore.workflows.step_threads import LagProbe
-from kvstore.workflows.turns import Turns
+from kvstore.workflows.supervision import quarantine
+from kvstore.workflows.supervision.interrupts import Interrupter, is_ctrl_c, is_library
+from kvstore.workflows.supervision.step_threads import LagProbe
+from kvstore.workflows.supervision.turns import Turns
 from kvstore.workflows.worker_tasks import log
 
 TICK_SECONDS = 0.1

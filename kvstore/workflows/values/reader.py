@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 
 from kvstore.runs.envelope import Note
-from kvstore.workflows import payload_hints as hints
-from kvstore.workflows.payload_hints import Converter
+from kvstore.workflows.values import hints
+from kvstore.workflows.values.hints import Converter
 
 TYPE_KEY = "$type"  # in JSON input: the name of a union's member
 

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NoReturn
 
+from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import WorkflowError
-from kvstore.workflows.scheduler import Scheduler
 
 _PROBING: ContextVar[bool] = ContextVar("probing", default=False)
 _OPERATORS = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift"]
