@@ -29,6 +29,7 @@ from kvstore.workflows.values import payload
 from kvstore.workflows.values.hints import Converter
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
+UNAWAITED_MAX = 256
 
 Ending = tuple[Run, bytes]  # a finished or paused run, and its result if it has one
 
@@ -44,6 +45,7 @@ class Workflows(Recipe[C]):
         if kv.read_mode != "linearizable":
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
+        self._unawaited: dict[str, bool] = {}  # the latest starts, which have probably not ended yet
 
     @typed_start
     @bridged
@@ -74,6 +76,9 @@ class Workflows(Recipe[C]):
                 raise
             message = f"run {run.id!r} may have started: start it again with this id"
             raise type(error)(message, definite=False, detail=run.id) from error
+        if len(self._unawaited) >= UNAWAITED_MAX:
+            self._unawaited.clear()
+        self._unawaited[run.id] = True
         return run.id
 
     @typed_start_in
@@ -116,7 +121,8 @@ class Workflows(Recipe[C]):
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """
-        run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id))
+        new = self._unawaited.pop(id, False)
+        run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id), new=new)
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
         found = envelope.join(found, run.result_notes)
@@ -267,9 +273,14 @@ async def collect(
 
 
 async def wait(
-    kv: Client, run_id: str, timeout: float | None, local: asyncio.Future[Ending | None] | None = None
+    kv: Client,
+    run_id: str,
+    timeout: float | None,
+    local: asyncio.Future[Ending | None] | None = None,
+    *,
+    new: bool = False,
 ) -> Ending:
-    """Wait, through any outage, until the run is finished or paused."""
+    """Wait, through any outage, until the run is finished or paused. `new` skips a read that would come too early."""
     if timeout == 0:
         if outcome := await _read_outcome(kv, run_id, None):
             return outcome
@@ -282,7 +293,8 @@ async def wait(
                         return outcome
                 while True:
                     with suppress(Compacted, InvalidResumeToken):
-                        return await _read_outcome(kv, run_id, math.inf) or await _watch_outcome(kv, run_id)
+                        outcome = None if new else await _read_outcome(kv, run_id, math.inf)
+                        return outcome or await _watch_outcome(kv, run_id)
     raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
 
 
@@ -298,7 +310,9 @@ async def _watch_outcome(kv: Client, run_id: str) -> Ending:
     """The result comes from the watch too, because a short retention may delete it before another read."""
     keys, run = RunKeys(run_id), None
     async with kv.watch(start=keys.record, end=keys.result + b"\0", timeout=math.inf) as events:
-        if outcome := await _read_outcome(kv, run_id, math.inf):  # it may have ended before the watch began
+        # It may have ended before the watch began. A get costs a node far less than the scan.
+        ended = _record(run_id, await kv.get(keys.record, timeout=math.inf)).status in (*_STOPPED, "completed")
+        if ended and (outcome := await _read_outcome(kv, run_id, math.inf)):
             return outcome
         while True:
             event = await anext(events)  # the changes of one revision arrive in key order, so the record is first

@@ -99,9 +99,14 @@ class Runner:
         if await self._gates.intercept(versions[max(versions) if old.version is None else old.version], stored, due):
             return
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
+        # Every replica executes the claim's reads. A run that has never been claimed has no journal to scan, and its
+        # input cannot change while its record does not.
+        arguments = None if old.claims else await self._kv.get(keys.input)
+        reads: list[Get | Scan] = [Get(0, keys.wake), Get(0, keys.owner)]
+        if arguments is None:
+            reads = [Scan(0, keys.prefix, prefix_end(keys.prefix), bytes_max=CLAIM_BYTES_MAX)]
         with self._claiming(run) as claim:
-            read = Scan(0, keys.prefix, prefix_end(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
-            done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
+            done = await self._kv.txn(plan.conditions, [*plan.then, *reads], [Get(0, keys.record)])
             self._after_claim(run)
             if done.failed is not None:
                 self._metrics.conflicts.inc()
@@ -109,8 +114,12 @@ class Runner:
                     await delete_orphan(self._kv, run.id, due.key)
             elif not self._draining:
                 self._metrics.claim_delay.observe(max(0, self._kv.time() - max(due.time, old.updated_at) / 1000))
-                page = done.results[-1]
-                await self._execute(claim, page.items if isinstance(page, Page) and page.cursor is None else None)
+                items = None
+                if isinstance(last := done.results[-1], Page):
+                    items = last.items if last.cursor is None else None
+                elif arguments is not None and done.results[-2] is None:  # no message has arrived
+                    items = _new_group(keys, arguments, last)
+                await self._execute(claim, items)
 
     async def start(self, new: Run, arguments: bytes, created: asyncio.Future[None]) -> None:
         """Create a run that is already claimed, and execute it. `created` gets the outcome of the creation."""
@@ -129,11 +138,7 @@ class Runner:
                 created.set_result(None)
             if done.failed is None and not self._draining:
                 self._metrics.eager_starts.inc()
-                found = done.results[-1]
-                assert isinstance(found, Found)
-                revision = found.mod_revision
-                owner = Item(keys.owner, found.value, revision, found.create_revision, found.version)
-                await self._execute(claim, [Item(keys.input, arguments, revision, revision, 1), owner])
+                await self._execute(claim, _new_group(keys, arguments, done.results[-1]))
 
     def ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
         """Resolves when the run's execution ends: with None, unless it finished the run.
@@ -206,6 +211,16 @@ class Runner:
     def _executing(self, run: Run) -> bool:
         claims = self._claims.get(run.id, ())
         return any((claim.run.nonce, claim.run.claims) == (run.nonce, run.claims) for claim in claims)
+
+
+def _new_group(keys: RunKeys, arguments: bytes, owner: object) -> list[Item]:
+    """What an execution needs of a run without a journal or messages."""
+    assert isinstance(owner, Found)
+    revision = owner.mod_revision
+    return [
+        Item(keys.input, arguments, revision, revision, 1),
+        Item(keys.owner, owner.value, revision, owner.create_revision, owner.version),
+    ]
 
 
 def _bucket(run_id: str) -> int:
