@@ -33,7 +33,8 @@ from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import Retrier, now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes
-REVIEWS_MAX = 32  # at a time, and as many promotions
+PROMOTIONS_MAX = 32  # at a time
+REVIEWS_PER_SLOT = 4  # reviews must outpace arrivals: a backlog of reminders would delay the waiters of every gate
 LEAVE_SECONDS = 2.0  # for each phase of leaving; if one fails, the lease's expiry has the same effect
 
 
@@ -75,10 +76,11 @@ class Membership:
         self._runs.overloaded = lambda: supervisor.threads.full
         supervisor.threads.on_room = self._runs.resume
         deletions = max(DELETIONS_MIN, settings.concurrency // 2)
+        reviews = REVIEWS_PER_SLOT * max(settings.concurrency, PROMOTIONS_MAX)
         self._chores = {  # which any worker can do, by their range
             keys.expiry_prefix: Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions),
-            keys.future_prefix: Dispatcher(kv, retrier, "wake a run with a priority", self._promote, REVIEWS_MAX),
-            keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, REVIEWS_MAX),
+            keys.future_prefix: Dispatcher(kv, retrier, "wake a run with a priority", self._promote, PROMOTIONS_MAX),
+            keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, reviews),
         }
         self._heads = [self._make_heads(partition) for partition in range(keys.PARTITIONS)]
         self._peers: dict[str, WorkerInfo] = {}
