@@ -151,7 +151,8 @@ class Journal:
         self.remember(entry)
         plan = Plan([], [Put(0, self.keys.entry(entry.position), encode(entry))])
         ended = bool(self.heartbeats) and entry.status in ("completed", "cancelled")
-        if ended and self.heartbeats.pop(key := self.keys.heartbeat(entry.position), None):
+        if ended and (key := self.keys.heartbeat(entry.position)) in self.heartbeats:
+            del self.heartbeats[key]
             plan.then.append(Delete(0, key))
         self.unwritten.append(plan if together is None else plan | together)
 
