@@ -16,7 +16,8 @@ LIBRARIES = ("aiohttp", "asyncio", "uvloop", "httptools")
 PUBLIC_MODULES = {*LIBRARIES, "aiohttp.web", "aiohttp.http", "aiohttp.typedefs", "aiohttp.abc", "asyncio.subprocess"}
 DOCUMENTED = {"_replace", "_asdict", "_fields", "_make", "_exit"}  # of named tuples and os
 # Exported in asyncio.__all__ for event loop implementations, such as the one that replays workflows.
-DOCUMENTED.add("_set_running_loop")
+DOCUMENTED |= {"_get_running_loop", "_set_running_loop"}
+DOCUMENTED |= {"_current_frames", "_getframe"}  # of sys
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 

@@ -139,7 +139,7 @@ class SyncClient:
         self._open()
 
     @classmethod
-    def _like(cls, client: Client) -> Self | None:
+    def like(cls, client: Client) -> Self | None:
         """A client with the same settings, which connects on its first call. None if it has a custom connector."""
         if client._connector is not None:
             return None

@@ -128,15 +128,17 @@ class _Slots:
                 del self._busy[slot]
 
     async def _deliver(self, message: Message) -> None:
-        if message._deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
+        if message.deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
             await self._persist("extend", partial(self._source.extend, message))
         handling, extending = spawn(self._call(message)), spawn(self._keep_hidden(message))
         try:
             await first(handling, extending, self._expired)
-            if extending.done() and (self._threads or message._settling):  # a handler that settled it may finish
+            if extending.done() and (
+                self._threads or message.handling.settling
+            ):  # a handler that settled it may finish
                 await first(handling, self._expired)
             if not handling.done():
-                message._overdue = message._abandoned = True
+                message.handling.overdue = message.handling.abandoned = True
                 if self._threads:
                     self._warn(message, "is still being handled, and returns after its visibility timeout")
                     return
@@ -146,10 +148,10 @@ class _Slots:
             handling.cancel()
             extending.cancel()
         error = None if handling.cancelled() else handling.result()
-        await self._settle(message, error, abandoned=message._abandoned or handling.cancelled())
+        await self._settle(message, error, abandoned=message.handling.abandoned or handling.cancelled())
 
     async def _settle(self, message: Message, error: BaseException | None, *, abandoned: bool) -> None:
-        by_handler, source = message._settling, self._source
+        by_handler, source = message.handling.settling, self._source
         try:
             if error is not None:
                 self._warn(message, "failed", error)
@@ -185,14 +187,16 @@ class _Slots:
         third = self._source.visibility / 3
         with suppress(ClaimLost):
             while True:
-                await asyncio.sleep(min(third, message._deadline - self._kv.time() - 2 * third))
-                timer = self._loop.call_later(message._deadline - self._kv.time(), setattr, message, "_overdue", True)
+                await asyncio.sleep(min(third, message.deadline - self._kv.time() - 2 * third))
+                timer = self._loop.call_later(
+                    message.deadline - self._kv.time(), setattr, message.handling, "overdue", True
+                )
                 try:
                     await self._persist("extend", partial(self._source.extend, message))
                 finally:
                     timer.cancel()
-                message._overdue = message._deadline <= self._kv.time()
-        message._overdue = True
+                message.handling.overdue = message.deadline <= self._kv.time()
+        message.handling.overdue = True
 
     async def _persist(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
         """Even a refusal is retried: an operator can restore a grant or raise a quota."""

@@ -40,6 +40,15 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
 
 
+@dataclass(slots=True)
+class Handling:
+    """What the consumer loop knows about one delivery."""
+
+    settling: bool = False  # ack or nack was called
+    overdue: bool = False  # the claim is gone, or was not extended in time
+    abandoned: bool = False  # the handler has seen that, and may have given up
+
+
 @dataclass(eq=False)
 class Message:
     """One delivery of a message. As `fence=`, it makes a write conditional on the claim."""
@@ -50,9 +59,7 @@ class Message:
     key: bytes = field(repr=False)
     token: int = field(repr=False)
     _due_key: bytes = field(repr=False)  # last known; every use checks it
-    _settling: bool = field(default=False, init=False, repr=False)  # ack or nack was called
-    _overdue: bool = field(default=False, init=False, repr=False)  # the claim is gone, or was not extended in time
-    _abandoned: bool = field(default=False, init=False, repr=False)  # the handler was told so, and may have given up
+    handling: Handling = field(default_factory=Handling, init=False, repr=False)
 
     @property
     def lost(self) -> bool:
@@ -60,12 +67,13 @@ class Message:
 
         Once the handler has seen True, it stays so, and returning does not acknowledge the message.
         """
-        if self._overdue:
-            self._abandoned = True
-        return self._abandoned
+        if self.handling.overdue:
+            self.handling.abandoned = True
+        return self.handling.abandoned
 
     @property
-    def _deadline(self) -> float:
+    def deadline(self) -> float:
+        """When the claim ends unless it is extended, in Unix seconds on the store's clock."""
         return int(self._due_key.rsplit(b"/", 2)[1], 16) / MICROSECONDS
 
     def _lost(self) -> ClaimLost:

@@ -171,7 +171,7 @@ class Queue(Recipe[C]):
         """Delete the message. Raises ClaimLost. At most one transaction that acknowledges a message commits."""
         self._check_transaction(txn)
         keys = [self._partition_of(message).body_key(message.id), message.key]
-        message._settling = True
+        message.handling.settling = True
         if txn is None:
             return await replace_claim(kv, message, [Delete(0, key) for key in keys])
 
@@ -202,7 +202,7 @@ class Queue(Recipe[C]):
         else:
             text = str(error).encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
             put = partition.dead_letter(message.id, message.attempt, text)
-        message._settling = True
+        message.handling.settling = True
         await replace_claim(kv, message, [Delete(0, message.key), put])
         return retry
 

@@ -41,8 +41,8 @@ class RunContext:
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
     step: str = field(default="", kw_only=True)  # in a step: its name
     _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
-    _payloads: Payloads = field(default=PLAIN, kw_only=True, repr=False, compare=False)
-    _publish: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
+    payloads: Payloads = field(default=PLAIN, kw_only=True, repr=False, compare=False)
+    publisher: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
     progress: Progress = field(default=Progress(), kw_only=True, repr=False, compare=False)
 
     def heartbeat(self, details: Any = None) -> None:

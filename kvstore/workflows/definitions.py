@@ -93,7 +93,7 @@ class _Definition:
     def __hash__(self) -> int:
         return hash(self._identity)
 
-    def _bound(self, instance: object, owner: type | None = None) -> Self:
+    def bound_to(self, instance: object, owner: type | None = None) -> Self:
         """Invariant: the instance is part of the function, so it is never copied or stored with the arguments."""
         if self.receiver == "cls" and not isinstance(instance, type):
             instance = owner
@@ -158,11 +158,11 @@ class Workflow(_Definition, Generic[P, R]):
     @overload
     def __get__(self, instance: object, owner: type, /) -> Self: ...
     def __get__(self, instance: Any, owner: Any = None, /) -> Any:
-        return self._bound(instance, owner)
+        return self.bound_to(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         if self.receiver is not None and args:
-            method: Any = self._bound(args[0], type(args[0]))
+            method: Any = self.bound_to(args[0], type(args[0]))
             return cast(R, await method(*args[1:], **kwargs))
         replay = running(self._label, ": start a run with Workflows(kv).start()")
         arguments = self.signature.encode_arguments(args, kwargs, replay.payloads)
@@ -221,11 +221,11 @@ class Step(_Definition, Generic[P, R]):
     @overload
     def __get__(self, instance: object, owner: type, /) -> Self: ...
     def __get__(self, instance: Any, owner: Any = None, /) -> Any:
-        return self._bound(instance, owner)
+        return self.bound_to(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         if self.receiver is not None and args:
-            method: Any = self._bound(args[0], type(args[0]))
+            method: Any = self.bound_to(args[0], type(args[0]))
             return cast(R, await method(*args[1:], **kwargs))
         if (context := CURRENT.get()) and context.attempt and not self.transactional:
             result = self.function(*args, **kwargs)

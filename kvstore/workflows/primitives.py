@@ -84,13 +84,13 @@ def publish(name: str, value: Any) -> Awaitable[None]:
     """
     escape_name(name, "published value's name")
     context = CURRENT.get()
-    data = (context._payloads if context else payload.PLAIN).encode(
+    data = (context.payloads if context else payload.PLAIN).encode(
         value, f"the published value {name!r}", PUBLISHED_BYTES_MAX
     )
     if context is None or not context.attempt:
         running("publish()", ", or from a step").publish(name, data)
-    elif context._publish is not None:
-        context._publish(name, data)
+    elif context.publisher is not None:
+        context.publisher(name, data)
     return _Done()
 
 
@@ -125,9 +125,9 @@ async def patched(name: str) -> bool:
 def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
     """Register a step that runs if the run fails, times out or is cancelled. The latest one runs first."""
     if inspect.ismethod(undo) and isinstance(undo.__func__, Step):  # `classmethod` gives this from Python 3.13 on
-        undo = undo.__func__._bound(undo.__self__)
+        undo = undo.__func__.bound_to(undo.__self__)
     if isinstance(undo, Step) and undo.receiver is not None and args:
-        undo, args = undo._bound(args[0], type(args[0])), cast(Any, args[1:])
+        undo, args = undo.bound_to(args[0], type(args[0])), cast(Any, args[1:])
     if not isinstance(undo, Step):
         raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
     # Report wrong arguments now, rather than when the compensation is needed.

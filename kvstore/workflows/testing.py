@@ -63,7 +63,7 @@ def step_context(
     key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
     token = CURRENT.set(
         RunContext(
-            run_id, workflow, key, attempt, step=step, _kv=client, _payloads=payloads, _publish=publish, progress=record
+            run_id, workflow, key, attempt, step=step, _kv=client, payloads=payloads, publisher=publish, progress=record
         )
     )
     try:

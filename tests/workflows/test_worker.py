@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from kvstore.client import Client, Compacted, Scan, Timeout, Watch
+from kvstore.client import Client, Compacted, Timeout, Watch
 from kvstore.runs import keys, transitions
 from kvstore.runs.store import find
 from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, step, wait_signal, workflow
@@ -143,7 +143,7 @@ async def test_a_claim_with_an_unknown_outcome_is_resolved(cluster, kv, runs):
         assert (await txn(kv, *plan)).failed is None
 
     async def unreliable(self, conditions, then, *rest, **options):
-        if delays and isinstance(then[-1], Scan):
+        if delays and then[-1].key.endswith(b"/owner"):  # a first claim ends by reading its owner key
             late.append(asyncio.create_task(commit_later(delays.pop(), conditions, then)))
             await asyncio.sleep(0.05)
             raise Timeout("no response")

@@ -74,8 +74,8 @@ class Attempt:
             step=call.name,
             progress=Progress() if self._step.transactional else self._progress,
             _kv=lambda: step_clients.for_step(journal.kv),
-            _payloads=journal.payloads,
-            _publish=self._publish,
+            payloads=journal.payloads,
+            publisher=self._publish,
         )
         self._variables = call.variables
         self._span: Any = None

@@ -278,7 +278,7 @@ class Replay(Scheduler):
 
     async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
         detach_decimal()
-        CURRENT.set(RunContext(self._run.id, self._run.name, _payloads=self.payloads))
+        CURRENT.set(RunContext(self._run.id, self._run.name, payloads=self.payloads))
         try:
             outcome = Outcome("completed", await self._hold_errors(body))
         except (Unloaded, GeneratorExit, KeyboardInterrupt):

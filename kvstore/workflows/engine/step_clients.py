@@ -31,7 +31,7 @@ _SERVED: dict[Client, _Shared] = {}  # the clients of running workers. Each entr
 def serving(kv: Client, given: Client | SyncClient) -> Iterator[None]:
     """Offer a worker's client to steps. `given` is the client that the worker was created with."""
     if (shared := _SERVED.get(kv)) is None:
-        blocking = given if isinstance(given, SyncClient) else SyncClient._like(kv)
+        blocking = given if isinstance(given, SyncClient) else SyncClient.like(kv)
         shared = _SERVED[kv] = _Shared(asyncio.get_running_loop(), blocking, blocking is not given)
     shared.workers += 1
     try:
