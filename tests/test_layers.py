@@ -24,6 +24,7 @@ LAYERS = (
     "kvstore.runs",
     "kvstore.storage",
     "kvstore.backup",
+    "kvstore.etcd_snapshot",
     "kvstore.archive",
     "kvstore.transport",
     "kvstore.gossip",
