@@ -162,18 +162,14 @@ def test_notifications_limits_and_the_end_of_a_stream(monkeypatch):
 
     async def scenario(world):
         await create_keyspace(world)
-        client, strict = Client(world, "n1"), Client(world, "n1", require_leader=True)
-        await strict.create()
+        client = Client(world, "n1")
         await client.create(progress_notify=True, start_revision=1)
         await client.create(progress_notify=True, start_revision=99)
         await client.create()
         assert "at most 3" in (await client.create()).cancel_reason
         revision = await client.write(Put(0, b"~unwatched", b""))
-        strict.leader = client.leader = False
-        await asyncio.sleep(2)
-        assert not strict.task.done()
-        await asyncio.sleep(9)
-        assert strict.task.exception().message == errors.NO_LEADER.message
+        client.leader = False
+        await asyncio.sleep(11)
         assert {(one.watch_id, one.header.revision) for one in client.responses[4:]} == {(0, revision)}
         assert (await client.request(cancel_request={"watch_id": 2})).canceled
         assert len(client.node.service._hub._watchers) == 2

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from kvstore.api.etcd import errors, unsupported
 from kvstore.api.etcd.auth import Auth
 from kvstore.api.etcd.directory import Directory
+from kvstore.api.etcd.leader_guard import LeaderGuard
 from kvstore.api.etcd.maintenance import ClientUrls, Maintenance
 from kvstore.api.etcd.rpc import Call, Method
 from kvstore.api.http.identity import identify
@@ -52,7 +53,8 @@ class Endpoint:
             *self._auth.methods(),
             *unsupported.methods(),
         )
-        self.methods = {method.path: method for method in methods}
+        leaders = LeaderGuard()
+        self.methods = {method.path: leaders.guard(method) for method in methods}
 
     def call(
         self, method: Method, token: str, transport: asyncio.BaseTransport | None, *, require_leader: bool = False

@@ -40,8 +40,6 @@ PROGRESS_POLL_SECONDS_MIN = 0.001
 PROGRESS_POLL_SECONDS_MAX = 0.05
 REPLICA_WAIT_SECONDS = 0.008  # then a progress request stops relying on the local replica
 RETRY_SECONDS = 0.1
-LEADER_CHECK_SECONDS = 1.0
-LEADERLESS_CHECKS_MAX = 4  # longer than an election, which clients should not notice
 NO_WATCH = -1
 
 EMPTY_RANGE = "mvcc: watcher range is empty"
@@ -80,10 +78,6 @@ class WatchStream:
 
     async def run(self) -> None:
         """Serve until an error or cancellation. Watches continue after the client has finished sending."""
-        if self._call.require_leader:
-            if not self._call.has_leader():
-                raise errors.NO_LEADER()
-            self._tasks.spawn(self._check_leader())
         self._tasks.spawn(self._receive())
         self._tasks.spawn(self._answer())
         try:
@@ -96,13 +90,6 @@ class WatchStream:
     def _fail(self, error: BaseException) -> None:
         if not self._failed.done():
             self._failed.set_result(error)
-
-    async def _check_leader(self) -> None:
-        missed = 0
-        while missed < LEADERLESS_CHECKS_MAX:
-            await asyncio.sleep(LEADER_CHECK_SECONDS)
-            missed = 0 if self._call.has_leader() else missed + 1
-        raise errors.NO_LEADER()
 
     # -- requests
 
@@ -142,7 +129,7 @@ class WatchStream:
     async def _create(self, watch: EtcdWatch, read: Awaitable[Described]) -> None:
         now: Described = await self._result(read, Describe(0))
         revision = max(now.revision, self._revision)
-        watch.begin(revision)
+        watch.begin(revision, now.compacted)
         compacted = watch.first < now.compacted  # recent changes in memory would hide this
         try:
             if not (reason := self._refusal(watch)) and not compacted:

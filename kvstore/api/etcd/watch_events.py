@@ -35,6 +35,10 @@ class Options(NamedTuple):
     deletes: bool = True
     previous: bool = False
     fragment: bool = False
+    compacted: int = 0  # the values that this revision replaced are compacted, even if they are still stored
+
+    def has_previous(self, change: Change) -> bool:
+        return self.previous and change.revision > self.compacted
 
 
 class Frame:
@@ -106,7 +110,7 @@ def _responses(changes: list[Change], options: Options, upto: int) -> Iterator[t
 
 def _event_bytes(change: Change, options: Options) -> int:
     size = RECORD_BYTES + len(change.key) + (len(change.record.value) if change.record else 0)
-    if options.previous and change.previous:
+    if change.previous and options.has_previous(change):
         size += RECORD_BYTES + len(change.key) + len(change.previous.value)
     return size
 
@@ -116,7 +120,7 @@ def _fill_event(event: Message, change: Change, options: Options) -> None:
         event.type, event.kv.key, event.kv.mod_revision = DELETE, change.key, change.revision
     else:
         _fill_record(event.kv, change.key, change.record, change.lease)
-    if options.previous and change.previous:
+    if change.previous and options.has_previous(change):
         _fill_record(event.prev_kv, change.key, change.previous, change.previous_lease)
 
 

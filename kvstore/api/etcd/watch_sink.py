@@ -65,9 +65,11 @@ class EtcdWatch:
             self._reached = max(self._reached, self._watcher.frontier.at(self.start))
         return self._reached
 
-    def begin(self, revision: int) -> None:
-        """Set the position, given the keyspace's current revision."""
+    def begin(self, revision: int, compacted: int = 0) -> None:
+        """Set the position, given the keyspace's current revision and that of its last compaction."""
         self.first = self.first or revision + 1
+        if self.first == compacted:
+            self._options = self._options._replace(compacted=compacted)
         self._created, self._reached = revision, min(self.first - 1, revision)
 
     def open(self, call: Call) -> None:
@@ -104,6 +106,8 @@ class EtcdWatch:
             response.CopyFrom(shared)
             self._send(response, revision, events)
         self._reached = max(self._reached, frame.revision)
+        if 0 < self._options.compacted <= self._reached:
+            self._options = self._options._replace(compacted=0)  # watches with equal options share responses
         if (
             progress
             and self._notify
