@@ -23,6 +23,7 @@ from kvstore.base.shards import ShardDescriptor
 from kvstore.host.hashes import POLL_SECONDS, Position, Progress
 from kvstore.meta.archives import ArchiveReport
 from kvstore.meta.bootstrap import ASK_SECONDS
+from kvstore.meta.policy import AlarmKind
 
 META_TIMEOUT_MS = 5_000  # one read or write in the meta group
 META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # an operation on the meta leader, including its final attempt
@@ -198,6 +199,10 @@ class Keyspaces(Struct):
     keyspaces: list[Document]
 
 
+class AlarmSet(Struct):
+    changed: bool
+
+
 class Deletions(Struct):
     cluster: str = ""
     keyspaces: list[int] = []
@@ -220,6 +225,8 @@ def delete_keyspace(*, name: str, number: int) -> None: ...
 def deletions(*, groups: list[int]) -> Deletions: ...
 @operation(CHANGE_SECONDS_MAX)
 def set_tenant(*, name: str, changes: Settings) -> Document: ...
+@operation(META_SECONDS_MAX)
+def set_alarm(*, number: int, member: int, kind: AlarmKind, raised: bool) -> AlarmSet: ...
 @operation(1.0)
 def tenant_usage(*, report: UsageReport) -> dict[int, Usage]: ...
 

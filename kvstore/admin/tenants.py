@@ -1,4 +1,4 @@
-"""Changes a keyspace's settings, and describes its settings and usage for the API and the metrics."""
+"""Changes a keyspace's settings and alarms, and describes its settings and usage for the API and the metrics."""
 
 from __future__ import annotations
 
@@ -13,14 +13,19 @@ from kvstore.admin.access import NodeAccess
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
-from kvstore.base.errors import Invalid, NotFound, Timeout, Unavailable
+from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.policy_document import FIXED_SETTINGS
+from kvstore.base.rate_limit import Throttle
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
-from kvstore.meta.policy import Policy, Tenant
+from kvstore.meta.policy import Alarm, AlarmKind, Policy, Tenant
 from kvstore.meta.policy_edits import settings_of, with_settings
 from kvstore.replica.environment import Environment
+
+ALARMS_MAX = 32  # per keyspace
+ALARM_RAISES_PER_SECOND = 1  # per keyspace, because every node syncs each policy change to disk
+ALARM_RAISES_BURST = 50
 
 _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_used_bytes": lambda _, meter: meter.usage.used_bytes,
@@ -50,7 +55,9 @@ class TenantAdmin:
         self._node = node
         self._policy = policy
         self._numbers = numbers
+        self._alarm_raises = Throttle(per_second=ALARM_RAISES_PER_SECOND, burst=ALARM_RAISES_BURST)
         self.handlers = [
+            calls.set_alarm.handled_by(self._set_alarm_here),
             calls.set_tenant.handled_by(self._update_here),
             calls.tenant_usage.handled_by(reports.on_report),
         ]
@@ -64,6 +71,7 @@ class TenantAdmin:
         tenant, meter = self._lookup(number)
         return {
             **settings_of(tenant),
+            "alarms": sorted({alarm.kind for alarm in tenant.alarms}),
             "used_bytes": meter.usage.used_bytes,
             "operations_per_second": round(meter.usage.admitted_rate, 1),
             "refused_per_second": round(meter.usage.refused_rate, 1),
@@ -78,6 +86,8 @@ class TenantAdmin:
     async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:
         version = self._environment.cluster_version
         feature = Feature.HISTORY if changes.keys() & {"history_seconds", "history_bytes"} else Feature.POLICY
+        if "disarm" in changes:
+            feature = Feature.ALARMS
         if not version.allows(feature):  # an older meta leader does not know the operation
             raise Unavailable(version.refusal(feature))
         try:
@@ -88,7 +98,7 @@ class TenantAdmin:
     async def _update_here(self, *, name: str, changes: dict[str, int]) -> dict[str, Any]:
         if changes.keys() & FIXED_SETTINGS:
             raise Invalid("kind and long_keys are fixed when a keyspace is created")
-        number = 0
+        number, disarm = 0, changes.pop("disarm", False)
 
         def edit(policy: Policy) -> Policy:
             nonlocal number
@@ -98,11 +108,47 @@ class TenantAdmin:
             old = policy.tenants.get(number, Tenant())
             if not number or old.deleted:
                 raise NotFound(f"there is no keyspace {name!r}")
-            tenants = {**policy.tenants, number: with_settings(name, old, changes)}
+            new = with_settings(name, replace(old, alarms=()) if disarm else old, changes)
+            tenants = {**policy.tenants, number: new}
             return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
 
         policy = await self._policy.change(edit)
         return {"name": name, "number": number, **settings_of(policy.tenants.get(number, Tenant()))}
+
+    def alarms(self, number: int) -> tuple[Alarm, ...]:
+        return self.reports.tenants().get(number, Tenant()).alarms
+
+    async def set_alarm(self, number: int, alarm: Alarm, *, raised: bool) -> bool:
+        version = self._environment.cluster_version
+        if not version.allows(Feature.ALARMS):  # an older node would not enforce it
+            if raised:
+                raise Invalid(version.refusal(Feature.ALARMS))
+            return False
+        call = calls.set_alarm(number=number, member=alarm.member, kind=alarm.kind, raised=raised)
+        try:
+            return (await self._node.at_leader(META_SHARD, call)).changed
+        except Unavailable as error:  # also stands for a lost response
+            raise Timeout(f"{error.message}; the change may have been applied") from None
+
+    async def _set_alarm_here(self, *, number: int, member: int, kind: AlarmKind, raised: bool) -> calls.AlarmSet:
+        alarm = Alarm(member, kind)
+
+        def edit(policy: Policy) -> Policy:
+            old = policy.tenants.get(number, Tenant())
+            if old.deleted or not old.etcd:
+                raise NotFound("there is no such etcd keyspace")
+            alarms = tuple(sorted({*old.alarms, alarm} if raised else set(old.alarms) - {alarm}))
+            if len(alarms) > ALARMS_MAX:
+                raise Invalid(f"a keyspace can have at most {ALARMS_MAX} alarms")
+            return replace(policy, tenants={**policy.tenants, number: replace(old, alarms=alarms)})
+
+        current = await self._policy.refresh()
+        if edit(current) == current:
+            return calls.AlarmSet(changed=False)
+        if raised and not self._alarm_raises.allows(str(number), self._environment.clock.boot_ms()):
+            raise Overloaded("too many alarms were raised in this keyspace", retry_after_ms=1_000)
+        await self._policy.change(edit)
+        return calls.AlarmSet(changed=True)
 
     def _lookup(self, number: int) -> tuple[Tenant, Meter]:
         return self.reports.tenants().get(number, Tenant()), self.reports.meters[number]

@@ -120,6 +120,16 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The keyspace has reached its storage quota. Only reads and deletes are allowed.",
         hint="Delete keys, or raise the quota with `kvctl keyspaces set NAME --quota SIZE`.",
     ),
+    "alarm_nospace": replace(
+        CODES[Code.DISK_FULL],
+        meaning="The keyspace has a NOSPACE alarm. Only reads and deletes are allowed.",
+        hint="Run `etcdctl alarm disarm` or `kvctl keyspaces set NAME --disarm`.",
+    ),
+    "alarm_corrupt": replace(
+        CODES[Code.DISK_FULL],
+        meaning="The keyspace has a CORRUPT alarm. Only reads and lease renewals are allowed.",
+        hint="Run `kvctl check`, then `etcdctl alarm disarm` or `kvctl keyspaces set NAME --disarm`.",
+    ),
     "keyspace_suspended": replace(
         CODES[Code.FORBIDDEN],
         meaning="The keyspace is suspended.",
@@ -274,6 +284,16 @@ class QuotaExceeded(DiskFull):
     reason = "quota_exceeded"
 
 
+class NoSpaceAlarm(DiskFull):
+    reason = "alarm_nospace"
+
+
+class CorruptAlarm(DiskFull):
+    """Has this code because clients treat it as a pause of writes that an operator ends."""
+
+    reason = "alarm_corrupt"
+
+
 class KeyspaceSuspended(Forbidden):
     reason = "keyspace_suspended"
 
@@ -290,7 +310,7 @@ _BY_REASON = {
     (kind.code, kind.reason): kind
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
-        FenceLost,
+        FenceLost, NoSpaceAlarm, CorruptAlarm,
     )
 }  # fmt: skip
 

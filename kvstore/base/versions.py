@@ -39,6 +39,7 @@ class Feature(StrEnum):
     LEASE_SCOPE = "checking a lease's keys against the caller's grants"
     CREDENTIAL_EXPIRY = "changing a credential's expiry"
     ARCHIVE = "archiving a keyspace"
+    ALARMS = "raising an etcd alarm"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -55,6 +56,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.LEASE_SCOPE: "0.4.0",
     Feature.CREDENTIAL_EXPIRY: "0.4.0",
     Feature.ARCHIVE: "0.4.0",
+    Feature.ALARMS: "0.4.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -30,6 +30,7 @@ TENANTS_PREFIX = b"policy/tenants/"
 
 Access = Literal["read", "write", "admin"]  # each includes those before it
 Role = Literal["", "monitor", "admin"]  # cluster-wide; "" = none
+AlarmKind = Literal["NOSPACE", "CORRUPT"]
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -52,6 +53,13 @@ class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
     previous_expires_ms: int = 0
 
 
+class Alarm(NamedTuple):
+    """Raised through the etcd API. It applies to the whole keyspace: `member` only tells alarms apart."""
+
+    member: int
+    kind: AlarmKind
+
+
 class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     """The settings of one keyspace. A quota or rate limit of 0 means unlimited."""
 
@@ -63,6 +71,7 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     history_bytes: int = HISTORY_BYTES_DEFAULT  # per shard
     long_keys: bool = False  # fixed at creation
     etcd: bool = False  # fixed at creation: one shard that never splits, which the etcd API can serve
+    alarms: tuple[Alarm, ...] = ()  # not a setting: exports and backups omit them
 
     @property
     def kind(self) -> Kind:

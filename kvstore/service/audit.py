@@ -21,7 +21,7 @@ from kvstore.base.rate_limit import Throttle
 
 logger = logging.getLogger("kvstore.audit")
 
-Event = Literal["admin", "backup", "restore", "delete_range", "compact", "unauthenticated", "forbidden"]
+Event = Literal["admin", "maintenance", "backup", "restore", "delete_range", "compact", "unauthenticated", "forbidden"]
 EVENTS_PER_SECOND = 20
 EVENTS_BURST = 1_000
 FIELD_CHARS_MAX = 200

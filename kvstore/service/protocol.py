@@ -17,7 +17,7 @@ from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.meta.archives import ArchiveReport
-from kvstore.meta.policy import Access
+from kvstore.meta.policy import Access, Alarm
 from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.service.authenticator import Caller
 from kvstore.service.watch.watcher import Sink, Watcher
@@ -304,6 +304,12 @@ class TenantActions(Protocol):
 
     async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
         """Set any of quota_bytes, rate_limit and suspended. Returns those, name and number. Raises NotFound."""
+
+    def alarms(self, number: int) -> tuple[Alarm, ...]:
+        """Those that were raised, as far as this node knows."""
+
+    async def set_alarm(self, number: int, alarm: Alarm, *, raised: bool) -> bool:
+        """Raise or disarm it on all nodes. Returns whether that changed anything. Raises KVError."""
 
 
 class Archives(Protocol):

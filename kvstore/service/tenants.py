@@ -1,4 +1,4 @@
-"""Enforces each keyspace's suspension, storage quota and rate limit on the node that received the request.
+"""Enforces each keyspace's suspension, alarms, storage quota and rate limit on the node that received the request.
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit.
@@ -12,7 +12,16 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
-from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, Unavailable
+from kvstore.base.errors import (
+    CorruptAlarm,
+    KeyspaceSuspended,
+    KVError,
+    NoSpaceAlarm,
+    NotFound,
+    QuotaExceeded,
+    RateLimited,
+    Unavailable,
+)
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
@@ -24,6 +33,7 @@ BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
 RENEWALS_PER_SECOND_MIN = 1_000  # what a node admits for a keyspace beside its rate limit, however low that is
 RENEWALS_PER_LEASE = 2  # added per second: clients renew at a third of the TTL, which is at least 2 s in etcd
+_CHANGES = traits.kinds_with(lambda row: row.access in ("write", "admin")) - traits.RENEWALS
 
 
 class Bucket(TokenBucket):
@@ -82,6 +92,8 @@ class Tenants:
         try:
             if tenant is not None and tenant.suspended:
                 raise self._suspended()
+            if tenant is not None and write and tenant.alarms:
+                _enforce_alarms(tenant, operations)
             if write and meter.usage.leases >= KEYSPACE_LEASES_MAX:
                 _refuse(operations, _grants_lease, f"its limit of {KEYSPACE_LEASES_MAX:,} leases")
             if tenant is not None and write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
@@ -153,6 +165,17 @@ class Tenants:
             bucket = self.buckets[keyspace] = Bucket(limit)
         if wait_ms := bucket.take(cost, share=meter.usage.share or self._meters.equal_share, now_ms=now_ms):
             raise RateLimited(f"the keyspace is limited to {limit:,} operations per second", retry_after_ms=wait_ms)
+
+
+def _enforce_alarms(tenant: Tenant, operations: Sequence[Operation]) -> None:
+    """Neither alarm stops renewals or the pins of a backup."""
+    if any(alarm.kind == "CORRUPT" for alarm in tenant.alarms):
+        corrupt = CorruptAlarm("the keyspace has a CORRUPT alarm")
+        error = traits.over_limit(operations, lambda one: type(one) in _CHANGES, corrupt)
+    else:
+        error = traits.over_limit(operations, traits.adds_data, NoSpaceAlarm("the keyspace has a NOSPACE alarm"))
+    if error:
+        raise error
 
 
 def _grants_lease(operation: Operation) -> bool:

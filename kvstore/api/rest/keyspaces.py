@@ -47,6 +47,7 @@ class LimitsBody(_Body):
     quota_bytes: int | float | msgspec.UnsetType = msgspec.UNSET
     rate_limit: int | float | msgspec.UnsetType = msgspec.UNSET
     suspended: bool | msgspec.UnsetType = msgspec.UNSET
+    disarm: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 _decode = msgspec.json.Decoder(KeyspaceBody).decode

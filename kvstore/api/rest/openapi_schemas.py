@@ -489,7 +489,9 @@ def _keyspace_schemas() -> Json:
     limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}, **history}
     rate = {"type": "number", "minimum": 0}
     usage: Json = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
+    disarm: Json = {"type": "boolean", "description": "True ends all alarms that were raised through the etcd API."}
     load: Json = {
+        "alarms": {"type": "array", "items": {"enum": ["CORRUPT", "NOSPACE"]}, "description": "Raised etcd alarms."},
         "cost_per_second": {**rate, "description": "Work accepted. Writing one small key costs 1."},
         "shed_per_second": {**rate, "description": "Cost of the work refused for overload or the rate limit."},
         "leases": _COUNT,
@@ -499,7 +501,7 @@ def _keyspace_schemas() -> Json:
     }
     return {
         "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage}, load)},
-        "LimitsBody": _object({}, limits),
+        "LimitsBody": _object({}, {**limits, "disarm": disarm}),
         "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits, **initial}),
         "KeyspaceBody": _object({}, {"replication_factor": {**factor, "type": ["integer", "null"]}, **initial}),
         "KeyspaceDeleted": _object({"name": _TEXT, "number": _COUNT}),

@@ -94,6 +94,8 @@ def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
 def state_of(row: Mapping[str, Any]) -> str:
     if row["suspended"]:
         return "suspended"
+    if row.get("alarms"):
+        return "alarm " + ",".join(row["alarms"])
     if 0 < row["quota_bytes"] <= row["used_bytes"]:
         return "over quota"
     return "throttled" if is_throttled(row) else "shedding" if is_shedding(row) else "active"
@@ -134,19 +136,27 @@ def _given(**fields: int | str | None) -> dict[str, int | str]:
 @click.option("--quota", metavar="SIZE", type=parse_size, help="Size of all keys and values, such as 1GiB; 0 = none.")
 @click.option("--rate-limit", metavar="N", type=click.IntRange(0), help="Operations per second; 0 = none.")
 @click.option("--suspend/--resume", default=None, help="Refuse all reads and writes, or allow them again.")
+@click.option("--disarm", is_flag=True, help="End the alarms that were raised through the etcd API.")
 @history_option
 @history_size_option
 @kvctl_command
 async def set_limits(
-    target: Target, name: str, quota: int | None, rate_limit: int | None, suspend: bool | None, **history: int | None
+    target: Target,
+    name: str,
+    *,
+    quota: int | None,
+    rate_limit: int | None,
+    suspend: bool | None,
+    disarm: bool,
+    **history: int | None,
 ) -> None:
     """Set a keyspace's limits or history, or suspend it.
 
     Limits apply to the whole cluster. Omitted ones stay as they are.
     """
-    body = _given(quota_bytes=quota, rate_limit=rate_limit, suspended=suspend, **history)
+    body = _given(quota_bytes=quota, rate_limit=rate_limit, suspended=suspend, disarm=disarm or None, **history)
     if not body:
-        raise click.UsageError("give --quota, --rate-limit, --history, --history-size, --suspend or --resume")
+        raise click.UsageError("give --quota, --rate-limit, --history, --history-size, --disarm, --suspend or --resume")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         row = await rest.change("PATCH", f"/v1/keyspaces/{quote(name, safe='')}", body)
     if target.json:
@@ -155,6 +165,8 @@ async def set_limits(
     size = f"quota {bytes_text(row['quota_bytes'])}" if row["quota_bytes"] else "no quota"
     rate = f"{row['rate_limit']:,} operations per second" if row["rate_limit"] else "no rate limit"
     click.echo(f"keyspace {name}: {size}, {rate}" + (", suspended" if row["suspended"] else ""))
+    if disarm:
+        click.echo("alarms: disarmed")
     if _given(**history):
         retained = f"{_history_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
         click.echo(f"history: {retained if row['history_seconds'] else 'off'}")

@@ -77,6 +77,15 @@ def keyspace_limits(evidence: Evidence) -> Iterator[Finding]:
     """Rows from 0.2 nodes have no limits."""
     for row in evidence.keyspaces:
         name, quota = row["name"], row.get("quota_bytes", 0)
+        if alarms := row.get("alarms"):
+            corrupt = "CORRUPT" in alarms
+            yield Finding(
+                check="alarm",
+                level=BAD,
+                what=f"an etcd client raised {' and '.join(alarms)} in keyspace {name}",
+                why="all its writes are refused" if corrupt else "writes that add data are refused",
+                next=[*(["kvctl check"] if corrupt else []), f"kvctl keyspaces set {name} --disarm"],
+            )
         if row.get("suspended"):
             yield Finding(
                 check="suspended",

@@ -37,7 +37,7 @@ OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
 OF_SHARDS = ("lagging", "large_group")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
-OF_KEYSPACES = ("suspended", "quota", "rate_limited", "many_leases")
+OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases")
 OF_RUNS = ("runs_paused", "runs_unserved", "runs_late")
 
 
