@@ -102,7 +102,7 @@ class NodeEtcd:
                 service=parts.service,
                 availability=availability,
                 authenticator=parts.authenticator,
-                tenants=parts.admin.tenants,
+                admin=parts.admin,
                 cluster_id=parts.cluster,
                 node_name=config.name,
                 client_urls=partial(self.urls.of, address.named),

@@ -23,7 +23,7 @@ SERVICES = {
     "etcdserverpb.Watch": "Watch",
     "etcdserverpb.Lease": "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases",
     "etcdserverpb.Cluster": "MemberList",
-    "etcdserverpb.Maintenance": "Status Alarm",
+    "etcdserverpb.Maintenance": "Status Alarm Hash HashKV Defragment MoveLeader",
     "etcdserverpb.Auth": "Authenticate",
     "v3lockpb.Lock": "Lock Unlock",
     "v3electionpb.Election": "Campaign Proclaim Leader Observe Resign",

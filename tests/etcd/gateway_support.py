@@ -26,5 +26,5 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
 def all_methods():
     data = [method for module in (kv, watch, lock, election) for method in module.methods(Mock())]
     data += lease.methods(Mock(), Mock(), Mock())
-    parts = dict.fromkeys(("service", "availability", "authenticator", "tenants", "client_urls", "disk_full"), Mock())
+    parts = dict.fromkeys(("service", "availability", "authenticator", "admin", "client_urls", "disk_full"), Mock())
     return list(Endpoint("etcd", data, fixed=True, cluster_id="", node_name="", **parts).methods.values())

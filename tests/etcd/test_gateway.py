@@ -196,7 +196,6 @@ def test_unsupported_rpcs_name_real_commands(address):
         output = CliRunner().invoke(getattr(main, program), [*arguments, "--help"]).output
         assert output.startswith(f"Usage: {words} ")
         assert f"--{flag}" in output
-    assert fetch(address, "/v3/maintenance/alarm", {"action": "ACTIVATE"})[0] == 501
 
 
 def test_documentation_lists_every_rpc():

@@ -10,16 +10,20 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from kvstore.api.etcd import errors, unsupported
+from kvstore.api.etcd.administration import Administration
+from kvstore.api.etcd.alarms import Alarms
 from kvstore.api.etcd.auth import Auth
 from kvstore.api.etcd.directory import Directory
+from kvstore.api.etcd.hashing import Hasher
 from kvstore.api.etcd.leader_guard import LeaderGuard
 from kvstore.api.etcd.maintenance import ClientUrls, Maintenance
+from kvstore.api.etcd.privileges import Privileges
 from kvstore.api.etcd.rpc import Call, Method
 from kvstore.api.http.identity import identify
 from kvstore.base.errors import KVError
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.availability import Availability
-from kvstore.service.protocol import DataService, TenantActions
+from kvstore.service.protocol import Admin, DataService
 
 REQUEST_TIMEOUT_MS = 7_000  # etcd's, with its default election timeout
 
@@ -34,7 +38,7 @@ class Endpoint:
         service: DataService,
         availability: Availability,
         authenticator: Authenticator,
-        tenants: TenantActions,
+        admin: Admin,
         cluster_id: str,
         node_name: str,
         client_urls: ClientUrls,
@@ -43,13 +47,18 @@ class Endpoint:
         """Unless `fixed`, the listener's `keyspace` is only for callers without grants, such as root."""
         directory = Directory(availability, authenticator.policy, cluster_id, node_name)
         self.keyspace = keyspace
-        self.maintenance = Maintenance(directory, availability, tenants, disk_full, client_urls)
+        privileges = Privileges(authenticator)
+        self.alarms = Alarms(directory, admin.tenants, privileges, disk_full)
+        self.maintenance = Maintenance(directory, availability, self.alarms, client_urls)
         self._service = service
         self._authenticator = authenticator
         self._auth = Auth(authenticator, directory, keyspace, fixed=fixed)
         methods = (
             *data_methods,
             *self.maintenance.methods(),
+            *self.alarms.methods(),
+            *Hasher(privileges).methods(),
+            *Administration(admin, privileges, directory, availability, node_name).methods(),
             *self._auth.methods(),
             *unsupported.methods(),
         )

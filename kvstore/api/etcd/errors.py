@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.api.etcd.rpc import RpcError, Status
-from kvstore.base.errors import Code, KeyspaceSuspended, KVError, LeaseNotFound
+from kvstore.base.errors import Code, CorruptAlarm, KeyspaceSuspended, KVError, LeaseNotFound
 from kvstore.operations import Failure
 from kvstore.operations import etcd as etcd_operations
 
@@ -40,6 +40,9 @@ LEASE_NOT_FOUND = EtcdError(Status.NOT_FOUND, "etcdserver: requested lease not f
 LEASE_EXISTS = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: lease already exists")
 LEASE_TTL_TOO_LARGE = EtcdError(Status.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 NO_LEADER = EtcdError(Status.UNAVAILABLE, "etcdserver: no leader")
+NOT_LEADER = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: not leader")
+BAD_TRANSFEREE = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+CORRUPT = EtcdError(Status.DATA_LOSS, "etcdserver: corrupt cluster")
 STOPPED = EtcdError(Status.UNAVAILABLE, "etcdserver: server stopped")
 TIMED_OUT = EtcdError(Status.UNAVAILABLE, "etcdserver: request timed out")
 AUTH_NOT_ENABLED = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
@@ -52,6 +55,7 @@ _BY_REASON = {
     etcd_operations.FUTURE_REVISION: FUTURE_REVISION,
     etcd_operations.KEY_NOT_FOUND: KEY_NOT_FOUND,
     LeaseNotFound.reason: LEASE_NOT_FOUND,
+    CorruptAlarm.reason: CORRUPT,
     KeyspaceSuspended.reason: EtcdError(Status.PERMISSION_DENIED, "kvstore: the keyspace is suspended"),
 }
 _BY_CODE: dict[int, EtcdError] = {

@@ -1,4 +1,4 @@
-"""MemberList, Status, Alarm and the health checks. Alarms are computed on request, so they end with their cause."""
+"""MemberList, Status and the health checks."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.alarms import Alarms
 from kvstore.api.etcd.directory import RAFT_TERM, Directory
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.operations import Failure
 from kvstore.operations.etcd import Describe, Described
 from kvstore.service.availability import Availability
-from kvstore.service.protocol import TenantActions
 
 SERVER_VERSION = "3.5.21"  # Kubernetes sends watch progress requests from 3.5.13 on
 CLUSTER_VERSION = "3.5.0"
@@ -23,17 +23,11 @@ ClientUrls = Callable[[], Awaitable[Mapping[str, Sequence[str]]]]
 
 class Maintenance:
     def __init__(
-        self,
-        directory: Directory,
-        availability: Availability,
-        tenants: TenantActions,
-        disk_full: Callable[[], bool],
-        client_urls: ClientUrls,
+        self, directory: Directory, availability: Availability, alarms: Alarms, client_urls: ClientUrls
     ) -> None:
         self._directory = directory
         self._availability = availability
-        self._tenants = tenants
-        self._disk_full = disk_full
+        self._alarms = alarms
         self._client_urls = client_urls
 
     def methods(self) -> list[Method]:
@@ -46,16 +40,9 @@ class Maintenance:
                 public=True,
             ),
             Method("/etcdserverpb.Maintenance/Status", ("maintenance/status",), pb.StatusRequest, self._status),
-            Method("/etcdserverpb.Maintenance/Alarm", ("maintenance/alarm",), pb.AlarmRequest, self._alarm),
             Method("/grpc.health.v1.Health/Check", (), pb.HealthCheckRequest, _check_health, public=True),
             Method("/grpc.health.v1.Health/Watch", (), pb.HealthCheckRequest, streaming=_watch_health, public=True),
         ]
-
-    def out_of_space(self, keyspace: str) -> bool:
-        number = self._directory.get(keyspace).number
-        if number and 0 < (usage := self._tenants.describe(number))["quota_bytes"] <= usage["used_bytes"]:
-            return True
-        return self._disk_full()
 
     async def read_problem(self, keyspace: str) -> str:
         """Why a linearizable read fails, or ""."""
@@ -85,19 +72,8 @@ class Maintenance:
             response.leader = self._directory.member_id(leader)
         else:
             response.errors.append(errors.NO_LEADER.message)
-        if self.out_of_space(call.keyspace):
-            response.errors.append(f"memberID:{response.header.member_id} alarm:NOSPACE ")
-        return response
-
-    async def _alarm(self, call: Call, request: Message) -> Message:
-        """DEACTIVATE succeeds without effect, so that scripts that compact and then disarm keep working."""
-        if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
-            hint = "use `kvctl keyspaces set NAME --suspend`"
-            raise RpcError(Status.UNIMPLEMENTED, f"kvstore: raising an alarm is not supported; {hint}")
-        response = pb.AlarmResponse(header=call.header(0))
-        listed = request.action == pb.AlarmRequest.GET and request.alarm != pb.AlarmMember.CORRUPT
-        if listed and self.out_of_space(call.keyspace):
-            response.alarms.add(memberID=response.header.member_id, alarm=pb.AlarmMember.NOSPACE)
+        for member, kind in self._alarms.active(call.keyspace):
+            response.errors.append(f"memberID:{member} alarm:{kind} " if member else f"alarm:{kind} ")
         return response
 
 

@@ -264,8 +264,9 @@ async def _version(_: web.Request) -> web.Response:
 
 async def _health(endpoint: Endpoint, request: web.Request) -> web.Response:
     reason = ""
-    if "NOSPACE" not in request.query.getall("exclude", ()) and endpoint.maintenance.out_of_space(endpoint.keyspace):
-        reason = "ALARM NOSPACE"
+    excluded = request.query.getall("exclude", ())
+    if kinds := [one.kind for one in endpoint.alarms.active(endpoint.keyspace) if one.kind not in excluded]:
+        reason = f"ALARM {kinds[0]}"
     elif request.query.get("serializable") != "true":
         reason = await endpoint.maintenance.read_problem(endpoint.keyspace)
     return _json_response({"health": "false", "reason": reason}, 503) if reason else _json_response({"health": "true"})

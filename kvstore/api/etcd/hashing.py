@@ -1,0 +1,148 @@
+"""Hash and HashKV: a CRC-32 of the keys, values, revisions, versions and leases that exist at one revision.
+
+Invariant: a node with a replica reads the records from that replica, never from the leader, so divergence shows.
+Invariant: the hash depends on those records only: not on page boundaries, history or compactions. It must stay the same
+           in later releases, because members are compared during upgrades.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections import OrderedDict
+from contextlib import suppress
+from struct import Struct
+from weakref import WeakValueDictionary
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.batcher import LEADER_WAIT_MS
+from kvstore.api.etcd.privileges import SERVICE, Privileges
+from kvstore.api.etcd.ranges import RESTARTS_MAX, RETRY_SECONDS, WAIT_SECONDS_MAX
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
+from kvstore.base.errors import Code, Overloaded, Timeout, Unavailable
+from kvstore.base.long_work import Slices
+from kvstore.operations import Failure, ReadOperation, Result
+from kvstore.operations.etcd import ANY_STALENESS, FUTURE_REVISION, Describe, Described, Range, Ranged
+
+KEYSPACE_HASHES_MAX = 2  # in progress on a listener; each holds one page
+REMEMBERED_MAX = 1_024
+NEVER_COMPACTED = -1
+_EMPTY = zlib.crc32(b"kvstore")  # clients take a hash of 0 for a failure
+_RECORD = Struct(">IIqqqq")
+
+
+class Hasher:
+    def __init__(self, privileges: Privileges) -> None:
+        self._privileges = privileges
+        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._compactions: OrderedDict[tuple[int, int], int] = OrderedDict()  # by cluster ID and hashed revision
+
+    def methods(self) -> list[Method]:
+        return [
+            Method(SERVICE + "Hash", ("maintenance/hash",), pb.HashRequest, self._hash),
+            Method(SERVICE + "HashKV", ("maintenance/hashkv",), pb.HashKVRequest, self._hash_kv),
+        ]
+
+    async def _hash(self, call: Call, _: Message) -> Message:
+        with self._privileges.require(call, "Hash", "read"):
+            state, checksum = await self._run(call, 0)
+        return pb.HashResponse(header=call.header(state.revision), hash=checksum)
+
+    async def _hash_kv(self, call: Call, request: Message) -> Message:
+        revision = max(0, request.revision)
+        with self._privileges.require(call, "HashKV", "read"):
+            state, checksum = await self._run(call, revision)
+        header, compacted = call.header(state.revision), state.compacted or NEVER_COMPACTED
+        key = header.cluster_id, revision or state.revision
+        if revision == compacted:  # as in etcd, compacting at a revision does not change the response for it
+            compacted = self._compactions.get(key, compacted)
+        elif key[1] != compacted:
+            self._compactions[key] = compacted
+            if len(self._compactions) > REMEMBERED_MAX:
+                self._compactions.popitem(last=False)
+        return pb.HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
+
+    async def _run(self, call: Call, revision: int) -> tuple[Described, int]:
+        slots = self._slots.setdefault(call.keyspace, asyncio.Semaphore(KEYSPACE_HASHES_MAX))
+        try:
+            async with asyncio.timeout(WAIT_SECONDS_MAX):
+                await slots.acquire()
+        except TimeoutError:
+            call.shed()
+            raise errors.TOO_MANY_REQUESTS() from None
+        try:
+            return await _hash_at(call, revision)
+        finally:
+            slots.release()
+
+
+async def _hash_at(call: Call, revision: int) -> tuple[Described, int]:
+    """A hash of the current revision (0) starts again if a compaction overtakes it."""
+    for _ in range(1 + RESTARTS_MAX):
+        state = await _describe(call)
+        if revision > state.revision:
+            raise errors.FUTURE_REVISION()
+        if 0 < revision < state.compacted:
+            raise errors.COMPACTED()
+        try:
+            return state, await _checksum(call, revision or state.revision)
+        except RpcError as error:
+            if revision or error.message != errors.COMPACTED.message:
+                raise
+    raise errors.TIMED_OUT()
+
+
+async def _describe(call: Call) -> Described:
+    """Prefers the leader, so that members agree on the current revision right after a write."""
+    result = None
+    if call.has_leader():
+        with suppress(Unavailable, Timeout):
+            (result,), _, _ = await call.service.query(call.keyspace, [Describe(0)], timeout_ms=LEADER_WAIT_MS)
+    if result is None:
+        result = await _read_nearest(call, Describe(0))
+    if isinstance(result, Failure):
+        raise errors.rpc_error(result)
+    assert isinstance(result, Described)
+    return result
+
+
+async def _checksum(call: Call, revision: int) -> int:
+    checksum, slices = _EMPTY, call.slices()
+    start: bytes | None = b""
+    while start is not None:
+        page = await _page(call, Range(0, start, b"", revision=revision), slices)
+        for one in page.items:
+            numbers = _RECORD.pack(
+                len(one.key), len(one.value), one.create_revision, one.mod_revision, one.version, one.lease
+            )
+            checksum = zlib.crc32(one.value, zlib.crc32(numbers + one.key, checksum))
+        start = page.cursor
+    return checksum
+
+
+async def _page(call: Call, operation: Range, slices: Slices) -> Ranged:
+    """Waits for the replica to reach the revision and to load its history, and waits out overload."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + WAIT_SECONDS_MAX
+    while loop.time() < deadline:
+        await slices.next()
+        with suppress(Overloaded):
+            result = await _read_nearest(call, operation)
+            if isinstance(result, Ranged):
+                if result.cursor != operation.start:
+                    return result
+                continue
+            assert isinstance(result, Failure)
+            if result.reason != FUTURE_REVISION and result.code != Code.OVERLOADED:
+                raise errors.rpc_error(result)
+        await asyncio.sleep(RETRY_SECONDS)
+    raise errors.TIMED_OUT()
+
+
+async def _read_nearest(call: Call, operation: ReadOperation) -> Result:
+    """From this node's replica, if it has one."""
+    (result,), _, _ = await call.service.query(
+        call.keyspace, [operation], timeout_ms=call.timeout_ms, max_staleness_ms=ANY_STALENESS
+    )
+    return result
