@@ -1,4 +1,4 @@
-"""The KV service: Range, Put, DeleteRange, Txn and Compact.
+"""The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
 
 Invariant: once a transaction has written, its only possible error is the one for an unknown outcome.
 """
@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.api.etcd import errors, kv_requests, ordering, read_only_txn
+from kvstore.api.etcd import errors, kv_requests, ordering, range_stream, read_only_txn
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.convert import add_key_values, key_value
 from kvstore.api.etcd.ranges import RESTARTS_MAX, Budget, Listed, RangeReader
-from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Stream
 from kvstore.base.long_work import Slices
 from kvstore.operations import Put
 from kvstore.operations.etcd import (
@@ -41,6 +41,7 @@ def methods(batcher: Batcher) -> list[Method]:
     service = _KvService(batcher)
     return [
         Method("/etcdserverpb.KV/Range", ("kv/range",), pb.RangeRequest, service.range),
+        Method("/etcdserverpb.KV/RangeStream", (), pb.RangeRequest, streaming=service.range_stream),
         Method("/etcdserverpb.KV/Put", ("kv/put",), pb.PutRequest, service.put),
         Method("/etcdserverpb.KV/DeleteRange", ("kv/deleterange",), pb.DeleteRangeRequest, service.delete_range),
         Method("/etcdserverpb.KV/Txn", ("kv/txn",), pb.TxnRequest, service.txn),
@@ -78,6 +79,16 @@ class _KvService:
             listed = await self._list(call, request, operation, budget, serializable=request.serializable)
         head = pb.RangeResponse(header=call.header(listed.revision), count=listed.total, more=listed.more)
         return Composed(head, "kvs", listed.kvs)
+
+    async def range_stream(self, call: Call, stream: Stream) -> None:
+        request, operation = await range_stream.receive(stream)
+        chunks, serializable = range_stream.Chunks(stream), request.serializable
+        async with self._ranges.budget(call, serializable=serializable, streamed=True) as budget:
+            if request.sort_target:  # etcd accepts this without a sort order; sorting needs the whole result
+                listed = await self._list(call, request, operation, budget, serializable=serializable)
+            else:
+                listed = await self._ranges.read_into(chunks, call, operation, budget, serializable=serializable)
+            await chunks.end(call, listed)
 
     def _list(
         self,

@@ -26,6 +26,7 @@ _FIELDS = {
         6 sort_target SortTarget, 7 serializable bool, 8 keys_only bool, 9 count_only bool, 10 min_mod_revision int64,
         11 max_mod_revision int64, 12 min_create_revision int64, 13 max_create_revision int64""",
     "RangeResponse": f"{_HEADER}, 2 kvs KeyValue[], 3 more bool, 4 count int64",
+    "RangeStreamResponse": "1 range_response RangeResponse",
     "PutRequest": "1 key bytes, 2 value bytes, 3 lease int64, 4 prev_kv bool, 5 ignore_value bool, 6 ignore_lease bool",
     "PutResponse": f"{_HEADER}, 2 prev_kv KeyValue",
     "DeleteRangeRequest": "1 key bytes, 2 range_end bytes, 3 prev_kv bool",

@@ -11,7 +11,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ RESPONSE_BYTES_MAX = 256 * MIB
 LARGE_BYTES = 2 * MIB
 LARGE_RESPONSES_MAX = 4  # under construction on a node
 KEYSPACE_LARGE_RESPONSES_MAX = 2  # of those, so that one keyspace leaves slots for others
-RESPONSES_MAX = 64  # under construction for one keyspace and consistency level
+RESPONSES_MAX = 64  # under construction for one keyspace and consistency level, and as many streams
 WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
 RETRY_SECONDS = 0.05  # after a further part was refused, as by a rate limit
 RESTARTS_MAX = 3
@@ -41,6 +41,15 @@ class Listed(NamedTuple):
     kvs: list[bytes]  # the parts of a Composed
     total: int  # etcd's `count`
     more: bool
+
+
+class Keeper(Protocol):
+    """Takes the selected keys of each part."""
+
+    size: int  # of what it holds
+
+    async def add(self, items: list[KeyValue]) -> None: ...
+    async def finish(self) -> list[bytes]: ...
 
 
 class Counts:
@@ -93,12 +102,15 @@ class RangeReader:
         self._counts = Counts()
         self._large = asyncio.Semaphore(LARGE_RESPONSES_MAX)
         self._keyspace_large: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._slots: WeakValueDictionary[tuple[str, bool], asyncio.Semaphore] = WeakValueDictionary()
+        self._slots: WeakValueDictionary[tuple[str, bool, bool], asyncio.Semaphore] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def budget(self, call: Call, *, serializable: bool) -> AsyncIterator[Budget]:
-        """Serializable reads have their own slots, because the others may all be waiting for a leader."""
-        semaphore = self._slots.setdefault((call.keyspace, serializable), asyncio.Semaphore(RESPONSES_MAX))
+    async def budget(self, call: Call, *, serializable: bool, streamed: bool = False) -> AsyncIterator[Budget]:
+        """Serializable reads have their own slots, because the others may all be waiting for a leader.
+
+        So do streams, which wait for their clients.
+        """
+        semaphore = self._slots.setdefault((call.keyspace, serializable, streamed), asyncio.Semaphore(RESPONSES_MAX))
         large = self._keyspace_large.setdefault(call.keyspace, asyncio.Semaphore(KEYSPACE_LARGE_RESPONSES_MAX))
         async with AsyncExitStack() as slots:
             await _acquire(call, slots, semaphore)
@@ -122,7 +134,7 @@ class RangeReader:
         """
         used = budget.used
         for _ in range(1 + RESTARTS_MAX):
-            kept: InKeyOrder | Sorted = InKeyOrder()
+            kept: Keeper = InKeyOrder()
             if resort or not _in_key_order(operation):
                 kept = Sorted(
                     resort or operation.sort,
@@ -141,12 +153,19 @@ class RangeReader:
                 budget.used = used
         raise errors.TIMED_OUT()
 
+    async def read_into(
+        self, kept: Keeper, call: Call, operation: Range, budget: Budget, *, serializable: bool
+    ) -> Listed:
+        """Like `read`, in key order only. It never starts again, so `kept` may pass the keys on."""
+        assert _in_key_order(operation)
+        return (await self._read(call, operation, budget, kept, serializable, False))[0]
+
     async def _read(
         self,
         call: Call,
         operation: Range,
         budget: Budget,
-        kept: InKeyOrder | Sorted,
+        kept: Keeper,
         serializable: bool,
         continued: bool,
     ) -> tuple[Listed, int]:

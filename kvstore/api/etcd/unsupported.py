@@ -9,7 +9,6 @@ from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 
 # RPC -> (gateway route, command)
 REPLACEMENTS = {
-    "KV/RangeStream": ("", "kvctl scan"),
     "Cluster/MemberAdd": ("cluster/member/add", "kvctl replicas add"),
     "Cluster/MemberPromote": ("cluster/member/promote", "kvctl replicas add"),
     "Cluster/MemberRemove": ("cluster/member/remove", "kvctl node remove"),
