@@ -53,7 +53,7 @@ class RandomRequests:
             "key": self.key(),
             **self.some(0.7, value=self.pick(*VALUES), prev_kv=True),
             **self.some(0.25, lease=self.pick(*LEASES)),
-            # etcd 3.4.23 panics if a Txn keeps the value or lease of a key that it has just deleted.
+            # etcd panics if a Txn keeps the value or lease of a key that it has just deleted.
             **self.some(0 if self.deletes else 0.06, ignore_value=True, ignore_lease=True),
         }
 
@@ -125,8 +125,8 @@ class RandomRequests:
 
     def watch(self):
         start = max(0, min(self.some_revision(), self.revision + WATCH_AHEAD_MAX))
-        if start and start == self.compacted:  # etcd 3.4.23 loses the deletions of that revision
-            start += 1
+        if self.chance(0.25):
+            start = self.compacted
         return {
             **self.span(),
             **self.some(0.5, start_revision=start, prev_kv=True),

@@ -1,4 +1,4 @@
-"""Sends the same random requests to etcd and to a three-node cluster, and compares the whole responses.
+"""Sends the same random requests to etcd 3.5 and to a three-node cluster, and compares the whole responses.
 
 `normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference.
 docs/fault-testing.md lists them.
@@ -8,7 +8,9 @@ import collections
 import contextlib
 import json
 import os
+import re
 import shutil
+import subprocess
 import time
 
 import pytest
@@ -17,12 +19,25 @@ from tests.etcd.clients import GatewayClient, GrpcClient, Refused, to_json
 from tests.etcd.random_requests import NO_DELETE, WATCH_AHEAD_MAX, RandomRequests
 from tests.etcd.servers import EtcdCluster, run_etcd
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")]
 
-SEEDS = [int(seed) for seed in os.environ.get("KVSTORE_ETCD_SEEDS", "1").split()]
-ROUNDS = 15
+def has_reference():
+    """Releases before 3.5.16 lose the deletions at the revision of a compaction."""
+    if not shutil.which("etcd"):
+        return False
+    found = re.search(rb"Version: 3\.5\.(\d+)", subprocess.check_output(["etcd", "--version"]))
+    return found is not None and int(found[1]) >= 16
+
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not has_reference(), reason="etcd 3.5.16 or a later 3.5 is not installed"),
+]
+
+SEEDS = [int(seed) for seed in os.environ.get("KVSTORE_ETCD_SEEDS", "1 2 3").split()]
+ROUNDS = 10
 REQUESTS_PER_ROUND = 60
 CATCH_UP_SECONDS = 20
+UNKNOWN_WATCH = 99
 
 
 def normalize(value):
@@ -110,17 +125,30 @@ class Watches:
                 self.active.pop(watch, None)
         return response
 
-    def finish(self, revision):
+    def catch_up(self, revision):
         """Every watched range had a deletion at `revision`, and a put just before it."""
         for watch, request in list(self.active.items()):
             last = revision - (NO_DELETE in request.get("filters", ()))
             while watch in self.active and self.seen[watch] < last:
                 self.receive()
+
+    def request_progress(self):
+        """etcd does not answer on a stream that has no watch, or has had a compacted one."""
+        compacted = any("compact_revision" in entry for entries in self.transcript.values() for entry in entries)
+        if self.stream and self.active and not compacted:
+            self.stream.send(progress_request={})
+            while self.receive().get("watch_id") != "-1":
+                pass
+
+    def cancel(self, watches):
         if self.stream:
-            for watch in self.active:
+            for watch in (UNKNOWN_WATCH, *watches):
                 self.stream.send(cancel_request={"watch_id": watch})
-            while self.active:
+            while self.active.keys() & watches:
                 self.receive()
+
+    def finish(self):
+        self.cancel(list(self.active))
         return dict(self.transcript)
 
 
@@ -154,24 +182,35 @@ class Comparison:
                 self.requests.compacted = fields["revision"]
 
     def round(self):
-        """Compaction waits for the end of a round, because its effect on a running watch depends on timing."""
+        """Watches catch up before a compaction or a cancellation, whose effect would otherwise depend on timing."""
         streams = []
         with contextlib.ExitStack() as stack:
             everything = Watches(self.reference, "grpc", [{"key": b"\0", "range_end": b"\0"}], stack)
-            for _ in range(REQUESTS_PER_ROUND):
+            for number in range(REQUESTS_PER_ROUND):
+                if number == REQUESTS_PER_ROUND // 2:
+                    self.compact(everything, streams)
+                    for _, _, pair in streams:
+                        cancelled = [watch for watch in pair[1].active if self.requests.chance(0.3)]
+                        for stream in pair:
+                            stream.cancel(cancelled)
                 self.call(*self.requests.request())
                 if self.requests.chance(0.05):
                     node, transport = self.route()
                     watches = list(self.requests.watches(3 if transport == "grpc" else 1))
                     pair = [Watches(server, transport, watches, stack) for server in (node, self.reference)]
                     streams.append((transport, watches, pair))
-            self.mark_end({b"\0"} | {watch["key"] for _, watches, _ in streams for watch in watches if watch["key"]})
-            end = self.requests.revision
-            self.all_events += everything.finish(end)[0]
+            self.compact(everything, streams)
+            self.all_events += everything.finish()[0]
             for transport, watches, pair in streams:
-                actual, expected = (without_rewrites(stream.finish(end), self.all_events) for stream in pair)
+                actual, expected = (without_rewrites(stream.finish(), self.all_events) for stream in pair)
                 self.check(actual, expected, transport, "Watch", watches)
                 self.outcomes["Watch"] += sum(map(len, expected.values()))
+
+    def compact(self, everything, streams):
+        self.mark_end({b"\0"} | {watch["key"] for _, watches, _ in streams for watch in watches if watch["key"]})
+        for stream in (everything, *(stream for _, _, pair in streams for stream in pair)):
+            stream.catch_up(self.requests.revision)
+            stream.request_progress()
         self.call("Compact", self.requests.compact())
 
     def mark_end(self, keys):
@@ -195,5 +234,5 @@ def test_responses_equal_those_of_etcd(seed, tmp_path):
         for _ in range(ROUNDS):
             comparison.round()
     outcomes = comparison.outcomes
-    assert min(outcomes[method] for method in ("Range", "Put", "Txn", "Watch")) > 100, outcomes
-    assert sum(outcome.startswith("etcdserver:") for outcome in outcomes) >= 10, outcomes
+    assert min(outcomes[method] for method in ("Range", "Put", "Txn", "Watch")) > 50, outcomes
+    assert sum(outcome.startswith("etcdserver:") for outcome in outcomes) >= 8, outcomes
