@@ -18,7 +18,7 @@ from kvstore.operations.keys import Compare
 from kvstore.operations.leases import check_lease_id
 from kvstore.operations.validation import check_key, check_seq, check_value
 
-NESTED_DEPTH_MAX = 128
+NESTED_DEPTH_MAX = 129  # as in etcd: the outermost transaction and 128 within it
 NESTED_STEPS_MAX = 10_000  # conditions and operations, in both branches and at every depth
 BOUND_BYTES_MAX = LONG_KEY_BYTES_MAX + 1  # a bound may follow the longest key
 

@@ -37,6 +37,7 @@ def random_message(rng, kind):
             field.TYPE_BOOL: rng.random() < 0.5,
             field.TYPE_INT64: rng.choice([0, 1, -(2**63), 2**63 - 1]),
             field.TYPE_UINT64: rng.choice([0, 2**64 - 1]),
+            field.TYPE_UINT32: rng.choice([0, 2**32 - 1]),
         }[field.type]
 
     fields = [field for field in kind.DESCRIPTOR.fields if rng.random() < 0.4]
@@ -72,7 +73,7 @@ def test_any_input_gives_a_message_or_an_rpc_error():
     "body",
     [
         pytest.param(b"[" * 20_000, id="deep-array"),
-        pytest.param(b'{"success":[{"request_txn":' * 60 + b"{}" + b"}]}" * 60, id="deep-txn"),
+        pytest.param(b'{"success":[{"request_txn":' * 129 + b"{}" + b"}]}" * 129, id="deep-txn"),
         pytest.param(b'{"compare":[' + b"{}," * VALUES_MAX + b"{}]}", id="wide"),
         pytest.param(b'{"x":' + b"9" * 10_000 + b"}", id="long-number"),
         pytest.param(b'{"compare":[{"result":"GRATER"}]}', id="misspelt-enum"),

@@ -105,7 +105,10 @@ class Client(asyncio.Transport):
             self.closed = True
             asyncio.get_running_loop().call_soon(self.protocol.connection_lost, None)
 
-    abort = close
+    def can_write_eof(self):
+        return True
+
+    abort = write_eof = close
 
     def start(self, path, body=message(), *, end=True, authority="h", **metadata):
         headers = {":method": "POST", ":scheme": "http", ":authority": authority, ":path": path}

@@ -24,6 +24,7 @@ from aiohttp import web
 from kvstore import __version__
 from kvstore.api.dashboard.keyspace_load import heaviest
 from kvstore.api.dashboard.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.api.http.connection import close_on_eof
 from kvstore.api.http.sockets import reset
 from kvstore.api.http.sse import RETRY, event_stream, message
 from kvstore.api.rest.arguments import query_of
@@ -255,6 +256,7 @@ class EventsEndpoint:
         subscriber = self.feed.subscribe(lambda: None if transport is None else reset(transport))
         try:
             response = event_stream()
+            close_on_eof(request)
             with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
                 await response.prepare(request)
                 while data := await subscriber.take():

@@ -1,4 +1,4 @@
-"""Counts the fields of a serialized request before protobuf parses it.
+"""Counts the fields of a serialized request before protobuf parses it, and parses deeply nested ones.
 
 Two bytes on the wire can become a message of about a hundred bytes, so a limit on size bounds neither memory nor time.
 
@@ -7,18 +7,19 @@ Invariant: if the count succeeds, it has seen every field that protobuf's parser
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from functools import cache
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from kvstore.api.etcd import errors
-from kvstore.api.etcd.kv_requests import TXN_STEPS_MAX
+from kvstore.api.etcd.kv_requests import BRANCH_OPERATIONS_MAX, TXN_STEPS_MAX
 from kvstore.api.etcd.rpc import Message
 
 MESSAGES_MAX = 2 * TXN_STEPS_MAX  # nested in one request; an operation is a message within a RequestOp
 FIELDS_MAX = 16 * TXN_STEPS_MAX  # a range in a transaction has up to 15
+DEPTH_MAX = 2 * BRANCH_OPERATIONS_MAX  # only a Txn nests, and each level counts as an operation and is two messages
 FIELDS_PER_STEP = 64  # a request with fewer is cheap enough to parse without waiting for a turn
 FIELD_BYTES = 256  # charged for the objects that one field becomes
 
@@ -74,6 +75,47 @@ def count_fields(kind: Message, data: bytes) -> Generator[None, None, int]:
         raise DecodeError("a field is truncated")
     check_counts(messages, fields)
     return fields
+
+
+def parse(kind: Message, data: bytes) -> Generator[None, None, Message]:
+    """Parse a request that `count_fields` has accepted. Yields between steps. Raises RpcError or DecodeError."""
+    try:
+        return kind.FromString(data)
+    except DecodeError:  # protobuf stops at 100 levels of messages
+        message = kind()
+    for number, _ in enumerate(_merge(message, data, 0, len(data), 0), 1):
+        if number % FIELDS_PER_STEP == 0:
+            yield
+    return message
+
+
+def _merge(message: Message, data: bytes, at: int, end: int, depth: int) -> Iterator[None]:
+    """Give protobuf the fields between the nested messages, and descend into those. Yields for each field."""
+    if depth > DEPTH_MAX:
+        raise errors.TOO_MANY_OPERATIONS()
+    message.SetInParent()
+    nested, merged, groups = containers(message.DESCRIPTOR), at, 0
+    while at < end:
+        yield
+        start = at
+        tag, at = _varint(data, at)
+        number, wire_type = tag >> 3, tag & 7
+        if wire_type == _LENGTH_DELIMITED:
+            size, at = _varint(data, at)
+            at += size
+            if not groups and nested.get(number):
+                message.MergeFromString(data[merged:start])
+                field = message.DESCRIPTOR.fields_by_number[number]
+                value = getattr(message, field.name)
+                yield from _merge(value.add() if is_repeated(field) else value, data, at - size, at, depth + 1)
+                merged = at
+        elif wire_type == _VARINT:
+            at = _varint(data, at)[1]
+        elif wire_type in (_FIXED64, _FIXED32):
+            at += 8 if wire_type == _FIXED64 else 4
+        else:
+            groups += 1 if wire_type == _START_GROUP else -1
+    message.MergeFromString(data[merged:end])
 
 
 def check_counts(messages: int, fields: int = 0) -> None:

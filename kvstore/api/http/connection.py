@@ -8,6 +8,8 @@ All reads and writes go through the transport, so it may be a TLS transport.
 Invariant: responses leave in request order. The fast path starts only when every earlier request is answered, and
            input that arrives meanwhile is held back, with reading paused.
 Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
+Invariant: a client that half-closes a plaintext connection gets the responses to its complete requests, unless the
+           handler calls `close_on_eof`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
-from kvstore.api.http.sockets import reset, waiting_bytes
+from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import KIB
@@ -77,6 +79,7 @@ class BoundedHandler(web.RequestHandler):
     """aiohttp's side of a connection."""
 
     front: Connection | None = None  # None unless connected, which breaks the reference cycle
+    _malformed = False
 
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
@@ -84,6 +87,8 @@ class BoundedHandler(web.RequestHandler):
         result = await super().finish_response(request, resp, start_time)
         if self.front is not None:
             self.front.response_sent(overloaded=resp.status == OVERLOADED_STATUS, keep_alive=bool(resp.keep_alive))
+            if self._malformed and self.front.linger():
+                self.transport = None  # or aiohttp would close it now
         return result
 
     def handle_error(
@@ -100,11 +105,18 @@ class BoundedHandler(web.RequestHandler):
         logger.info("malformed request from %s: %s", request.remote, text)
         response = problem(CODES[Code.INVALID], text, status=status)
         response.force_close()
+        self._malformed = True
         if self.front is not None:
             self.front.state.metrics.count_http(
                 method="other", route="malformed", status=status, code=Code.INVALID.name, seconds=None
             )
         return response
+
+
+def close_on_eof(request: web.BaseRequest) -> None:
+    """For a request that can last indefinitely. A half-close looks the same as a client that has gone."""
+    if isinstance(handler := request.protocol, BoundedHandler) and handler.front is not None:
+        handler.front.close_on_eof()
 
 
 class Connection(asyncio.Protocol):
@@ -136,6 +148,9 @@ class Connection(asyncio.Protocol):
         self._in_handler = False
         self._last_response_sent = False
         self._draining = False
+        self._lingering = False
+        self._half_closed = False
+        self._closes_on_eof = False
         self._held = b""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
@@ -174,12 +189,37 @@ class Connection(asyncio.Protocol):
         self._draining = True
         if not self._in_handler and not self._in_fast_path:
             self._handler.close()
-            if self._scanner.begun <= self._answered and not self.transport.is_closing():
+            if (self._lingering or self._scanner.begun <= self._answered) and not self.transport.is_closing():
                 self.transport.close()
+
+    def linger(self) -> bool:
+        """Discard input until the client closes, or for `linger_seconds`. Return False if it is too late for that."""
+        if self._draining or self._half_closed or self.transport.is_closing():
+            return False
+        self._lingering, self._held = True, b""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = self._loop.call_later(self.state.linger_seconds, self.slot.abort)
+        stop_sending(self.transport)
+        return True
+
+    def eof_received(self) -> bool:
+        """Return whether the connection stays open. asyncio cannot keep a TLS connection half open."""
+        self._half_closed = True
+        return self._answered < self._scanner.complete and not (
+            self._encrypted or self._closes_on_eof or self._last_response_sent
+        )
+
+    def close_on_eof(self) -> None:
+        self._closes_on_eof = True
+        if self._half_closed and not self.transport.is_closing():
+            self.transport.close()
 
     # -- requests
 
     def data_received(self, data: bytes) -> None:
+        if self._lingering:
+            return
         if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
@@ -217,11 +257,13 @@ class Connection(asyncio.Protocol):
         self._in_handler = True
 
     def response_sent(self, *, overloaded: bool, keep_alive: bool) -> None:
-        self._in_fast_path = self._in_handler = False
+        self._in_fast_path = self._in_handler = self._closes_on_eof = False
         self._last_response_sent = not keep_alive
         self._answered += 1
         self._answered_at = now = self._loop.time()
-        if self._draining:
+        if self._half_closed and self._answered >= self._scanner.complete and not self.transport.is_closing():
+            self.transport.close()
+        elif self._draining:
             self.drain()
         elif overloaded and (until := self.state.refusals.reserve(now)) > now and self._pace_timer is None:
             self._pace_timer = self._loop.call_at(until, self._end_pacing)

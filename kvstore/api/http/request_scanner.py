@@ -69,6 +69,11 @@ class RequestScanner:
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self._seen)
         self.begun = 0  # requests whose first byte has been seen
 
+    @property
+    def complete(self) -> int:
+        """The requests whose last byte has been seen, or 0 after an upgrade or a syntax error."""
+        return 0 if self._parser is None else self._seen.complete
+
     def feed(self, data: bytes) -> ScannedRequest | None:
         """Call this with every chunk of the connection, in order."""
         parser, seen = self._parser, self._seen

@@ -32,6 +32,17 @@ def reset(transport: asyncio.Transport) -> None:
     transport.abort()
 
 
+def stop_sending(transport: asyncio.Transport) -> None:
+    """Begin to close a connection whose client may still be sending. The caller discards input, and closes it later.
+
+    Closing a socket with unread input resets the connection, which can destroy the last output before it is read.
+    """
+    with contextlib.suppress(OSError):
+        transport.resume_reading()
+        if transport.can_write_eof():  # TLS cannot
+            transport.write_eof()
+
+
 def keep_alive(socket: Socket) -> None:
     """Have the kernel close the connection about two minutes after the other host vanishes."""
     with contextlib.suppress(OSError):

@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.connection import close_on_eof
 from kvstore.api.http.encoding import bytes_field, found_json
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.open_files import budget_for, open_files_limit
@@ -87,6 +88,7 @@ class WatchEndpoint:
                 raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
             encoder = WatchEncoder(source.token, previous=previous, progress=progress, all_ids=all_ids)
             response = event_stream()
+            close_on_eof(request)
             with contextlib.suppress(ConnectionError):  # the usual end of a watch
                 await self._until_shutdown(request, keyspace, response, source, encoder)
             return response

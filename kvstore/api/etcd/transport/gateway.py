@@ -31,6 +31,7 @@ from kvstore.api.etcd.transport import gateway_json
 from kvstore.api.etcd.transport.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.connection import close_on_eof
 from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal
 from kvstore.base.errors import Forbidden, KVError, StorageFault
@@ -48,6 +49,7 @@ WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
 STOP_SECONDS = 1.0  # for unary calls in flight to finish
 
 _UNREAD = errors.EtcdError(Status.UNAVAILABLE, "kvstore: response dropped: this keyspace has too much unread data")
+_ENDLESS = frozenset({"watch", "lock/lock", "election/campaign", "election/observe"})  # end when their client leaves
 _JSON = {"Content-Type": "application/json"}
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _UNIT_SECONDS = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -189,6 +191,8 @@ class _Gateway:
         if not token or token.startswith("Basic "):  # the latter is meant for a proxy
             token = headers.get("Grpc-Metadata-Token") or headers.get("Grpc-Metadata-Authorization", "")
         require_leader = headers.get("Grpc-Metadata-Hasleader") == "true"
+        if not _ENDLESS.isdisjoint(method.routes):
+            close_on_eof(request)
         try:
             if self._stopping:
                 raise errors.STOPPED()

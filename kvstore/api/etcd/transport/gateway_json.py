@@ -19,11 +19,10 @@ import orjson
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.composed import Composed
-from kvstore.api.etcd.request_fields import FIELDS_PER_STEP, check_counts, is_repeated
+from kvstore.api.etcd.request_fields import DEPTH_MAX, FIELDS_PER_STEP, check_counts, is_repeated
 from kvstore.api.etcd.rpc import Message, RpcError, Status
 from kvstore.base.limits import KIB
 
-DEPTH_MAX = 100  # the limit of protobuf's binary parser
 VALUES_MAX = 50_000  # in one request
 CHEAP_BYTES = 16 * KIB
 PIECE_BYTES = 16 * KIB  # of output, encoded in one step
@@ -76,7 +75,7 @@ def _fill(message: Message, document: object, depth: int) -> Iterator[None]:
     if not isinstance(document, dict):
         raise _malformed(f"{message.DESCRIPTOR.name} must be an object")
     if depth > DEPTH_MAX:
-        raise _malformed("it is nested too deeply")
+        raise errors.TOO_MANY_OPERATIONS()
     message.SetInParent()
     fields = _fields(message.DESCRIPTOR)
     for name, value in document.items():
@@ -122,7 +121,7 @@ def _parse_scalar(field: Any, value: object) -> object:
             raise ValueError(f"expected one of {', '.join(known.name for known in field.enum_type.values)}")
         case field.TYPE_INT64 | field.TYPE_UINT64, str(text) if _INTEGER.fullmatch(text):
             return int(text)
-        case field.TYPE_INT64 | field.TYPE_UINT64 | field.TYPE_ENUM, int() if not isinstance(value, bool):
+        case field.TYPE_INT64 | field.TYPE_UINT64 | field.TYPE_UINT32 | field.TYPE_ENUM, int() if type(value) is int:
             return value
     raise TypeError("the value has the wrong type")
 
@@ -174,7 +173,7 @@ def _format_scalar(field: Any, value: object) -> bytes:
         return b'"%b"' % binascii.b2a_base64(value, newline=False)
     if field.enum_type:
         value = field.enum_type.values_by_number[value].name
-    return b'"%d"' % value if type(value) is int else orjson.dumps(value)
+    return b'"%d"' % value if type(value) is int and field.type != field.TYPE_UINT32 else orjson.dumps(value)
 
 
 class Splitter:

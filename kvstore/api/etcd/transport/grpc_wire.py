@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
-from kvstore.api.etcd.request_fields import FIELD_BYTES, containers, count_fields
+from kvstore.api.etcd.request_fields import FIELD_BYTES, containers, count_fields, parse
 from kvstore.api.etcd.rpc import Message, RpcError, Status
 from kvstore.base.limits import KIB, MIB
 
@@ -26,6 +26,10 @@ _PREFIX = struct.Struct(">BI")
 _UNIT_SECONDS = {b"H": 3_600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _STATUS_TEXT_BYTES_MAX = 2_000  # clients limit trailers to 8 KiB, and escaping can triple the size
+
+
+def is_grpc(headers: dict[bytes, bytes]) -> bool:
+    return headers.get(b"content-type", b"").partition(b";")[0] in (b"application/grpc", b"application/grpc+proto")
 
 
 def encode(message: Message) -> bytes:
@@ -57,8 +61,8 @@ def decode_cheap(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message,
     if not frame[0] and (size <= TINY_BYTES or (size <= STEP_BYTES and not containers(kind.DESCRIPTOR))):
         try:
             return kind.FromString(frame[PREFIX_BYTES:]), size
-        except (DecodeError, UnicodeDecodeError) as error:
-            raise _malformed(error) from None
+        except (DecodeError, UnicodeDecodeError):
+            pass  # it may only be deeply nested
     try:
         next(decode(kind, frame, encoding))
     except StopIteration as finished:
@@ -72,7 +76,7 @@ def decode(kind: Message, frame: bytes, encoding: bytes) -> Generator[None, None
     data = (yield from _decompress(frame, encoding)) if frame[0] else frame[PREFIX_BYTES:]
     try:
         fields = yield from count_fields(kind, data)
-        return kind.FromString(data), len(data) + FIELD_BYTES * fields
+        return (yield from parse(kind, data)), len(data) + FIELD_BYTES * fields
     except (DecodeError, UnicodeDecodeError) as error:
         raise _malformed(error) from None
 

@@ -5,6 +5,7 @@ Invariant: the streams, request bytes and unsent response bytes of a connection 
 Invariant: a connection whose client does not read is not read either, so control frames cannot pile up.
 Invariant: a connection handles a bounded number of frames per loop iteration, so a flood cannot delay Raft.
 Invariant: output beyond one write per loop iteration waits for the turn of the keyspace that the connection uses.
+Invariant: a client that reads gets GOAWAY before its connection ends.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from typing import Protocol, cast
 import ngh2
 from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, StreamClosed
 
+from kvstore.api.etcd.rpc import RpcError, Status
+from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.authority import PREFACE, AuthorityFilter
 from kvstore.api.http.connection_slots import SlotHolder
-from kvstore.api.http.sockets import reset, waiting_bytes
+from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.long_work import Slices
 from kvstore.base.metrics import Metrics
@@ -30,7 +33,8 @@ from kvstore.transport.quiet_log import QuietLog
 logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 4_096
-HEADER_BYTES_MAX = 16 * KIB
+HEADER_BYTES_MAX = 16 * KIB  # a request with more is refused
+DECODED_HEADER_BYTES_MAX = 256 * KIB  # more ends the connection, because skipping headers would corrupt its HPACK table
 CONNECTION_BYTES_MAX = 128 * MIB
 NODE_BYTES_MAX = 384 * MIB
 STREAM_BYTES = 8 * KIB  # charged for a stream's own objects
@@ -39,9 +43,12 @@ UPLOADS_MAX = 16  # requests per connection that may exceed the initial window a
 STALL_SECONDS = 30.0
 IDLE_SECONDS = 300.0
 CHECK_SECONDS = 5.0
+LINGER_SECONDS = 2.0  # for the client to read GOAWAY and close
 DEADLINE_STEP_SECONDS = 0.02  # between two scans for expired deadlines
 EVENTS_PER_TURN = 1_024
 
+_FRAME_HEAD_BYTES = 9
+_FIELD_BYTES = 32  # what each header counts, apart from its name and value (RFC 9113, section 6.5.2)
 _READ_BYTES = 16 * KIB  # bounds what compressed headers can expand to in one step
 _WRITE_BYTES = 256 * KIB
 _OVERTAKING_BYTES = 32 * KIB  # written out of turn, for control frames and the small responses of other streams
@@ -57,8 +64,9 @@ _SEQUENTIAL_BYTES = 64 * KIB  # by default, a stream's queued output goes before
 _EMPTY_SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 _CONFIGURATION = ngh2.Configuration(
     auto_window_update=False,
-    max_inbound_header_list_size=HEADER_BYTES_MAX,
-    max_inbound_header_count=100,
+    max_inbound_header_list_size=DECODED_HEADER_BYTES_MAX,
+    max_inbound_header_count=DECODED_HEADER_BYTES_MAX // _FIELD_BYTES,
+    max_continuations=DECODED_HEADER_BYTES_MAX // (8 * KIB),
     stream_reset_rate_limit=(2 * STREAMS_MAX, 2_000),  # gRPC clients cancel calls with resets
 )
 
@@ -77,6 +85,12 @@ def _is_valid_request(headers_frame: bytes) -> bool:
     except NGH2Error:
         return False
     return any(type(event) is RequestReceived for event in trial.events())
+
+
+def _goaway(last_stream: int, code: int, reason: str) -> bytes:
+    """After an error the library sends nothing more, perhaps not even the SETTINGS that must come first."""
+    payload = last_stream.to_bytes(4) + code.to_bytes(4) + reason.encode()[:200]
+    return _EMPTY_SETTINGS + len(payload).to_bytes(3) + b"\7\0\0\0\0\0" + payload
 
 
 class Http2Pool:
@@ -187,7 +201,9 @@ class Http2Connection(asyncio.Protocol):
         self._uploads: dict[Exchange, None] = {}
         self._waiting_uploads: dict[Exchange, None] = {}
         self._used = False  # since the last check
-        self._idle_at = self.loop.time() + HEADER_SECONDS_MAX
+        self._idle_at = self.loop.time() + HEADER_SECONDS_MAX  # until the client's preface is complete
+        self._greeted = False
+        self._last_stream = 0
         self._next_deadline = inf
         self._deadline_timer: asyncio.TimerHandle | None = None
 
@@ -228,7 +244,7 @@ class Http2Connection(asyncio.Protocol):
                 if self._closed:
                     return
         except NGH2Error as error:
-            self.disconnect(f"HTTP/2 error: {error}")
+            self._fail(error)
 
     def _dispatch(self) -> None:
         events, exchanges = self._h2.events(), self.exchanges
@@ -237,8 +253,7 @@ class Http2Connection(asyncio.Protocol):
             if type(event) is DataReceived:
                 self._receive(event.stream_id, event.data, event.end_stream)
             elif type(event) is RequestReceived:
-                self._used = True
-                self._accept(self, event.stream_id, dict(event.headers))
+                self._begin(event.stream_id, event.headers)
                 if event.end_stream:
                     self._receive(event.stream_id, b"", True)
             elif type(event) is StreamClosed:
@@ -246,10 +261,25 @@ class Http2Connection(asyncio.Protocol):
                     self._forget(exchange)
             elif type(event) is ngh2.TrailersReceived:
                 self._receive(event.stream_id, b"", True)
+            elif type(event) is ngh2.SettingsReceived and not self._greeted:
+                self._greeted, self._idle_at = True, self.loop.time() + IDLE_SECONDS
             elif type(event) is ngh2.ConnectionClosed:
                 self._pool.metrics.etcd_connections_dropped += bool(event.error_code)
-                self._close()
+                self._close(self._last_output())
                 return
+
+    def _begin(self, stream_id: int, headers: Headers) -> None:
+        self._used, self._last_stream = True, stream_id
+        size = sum([len(name) + len(value) + _FIELD_BYTES for name, value in headers])
+        if size <= HEADER_BYTES_MAX:
+            self._accept(self, stream_id, dict(headers))
+            return
+        self._events += size // KIB
+        if wire.is_grpc(dict(headers)):
+            error = RpcError(Status.RESOURCE_EXHAUSTED, f"kvstore: metadata exceeds {HEADER_BYTES_MAX:,} bytes")
+            self.send(Exchange(self, stream_id), wire.RESPONSE_HEADERS, b"", wire.error_trailers(error))
+        else:
+            self.send(Exchange(self, stream_id), ((b":status", b"431"),), b"", ())
 
     def _receive(self, stream_id: int, data: bytes, last: bool) -> None:
         if (exchange := self.exchanges.get(stream_id)) is not None:
@@ -387,12 +417,23 @@ class Http2Connection(asyncio.Protocol):
             return False
         data = b""
         try:
-            if self._stalled is None and (data := self._h2.data_to_send(size)):
+            if self._stalled is None and (data := self._whole_frames(size)):
                 self.transport.write(data)
             self._dispatch()
         except NGH2Error as error:
-            self.disconnect(f"HTTP/2 error: {error}")
+            self._fail(error)
         return len(data) >= size and not self._closed
+
+    def _whole_frames(self, size: int) -> bytes:
+        """The library cuts its output anywhere, but `disconnect` must be able to append a frame."""
+        data, end = self._h2.data_to_send(size), 0
+        if len(data) < size:
+            return data
+        while end < len(data):
+            if (missing := end + _FRAME_HEAD_BYTES - len(data)) > 0:
+                data += self._h2.data_to_send(missing)
+            end += _FRAME_HEAD_BYTES + int.from_bytes(data[end : end + 3])
+        return data + self._h2.data_to_send(end - len(data)) if end > len(data) else data
 
     async def _write_backlog(self) -> None:
         slices = None if self.turns is None else self.turns.slices()
@@ -504,19 +545,35 @@ class Http2Connection(asyncio.Protocol):
         if not self.transport.is_closing():
             self.transport.abort()
 
-    def disconnect(self, reason: str) -> None:
+    def _fail(self, error: NGH2Error) -> None:
+        excessive = isinstance(error, ngh2.DenialOfServiceError)
+        self.disconnect(
+            f"HTTP/2 error: {error}", ErrorCode.ENHANCE_YOUR_CALM if excessive else ErrorCode.PROTOCOL_ERROR
+        )
+
+    def disconnect(self, reason: str, code: int = ErrorCode.ENHANCE_YOUR_CALM) -> None:
         self._pool.metrics.etcd_connections_dropped += 1
         text = f"etcd connection from {self._peer} closed: {reason}"
         self._pool.warnings.warn("closed", text, now=self.loop.time())
-        self._end()
-        reset(self.transport)
+        if self._stalled is None:
+            self._close(_goaway(self._last_stream, code, reason))
+        else:
+            self._end()
+            reset(self.transport)
 
-    def _close(self) -> None:
-        if not self.transport.is_closing():
-            with suppress(NGH2Error):
-                self.transport.write(self._h2.data_to_send(_WRITE_BYTES))
-            self.transport.close()
+    def _last_output(self) -> bytes:
+        try:
+            return self._whole_frames(_WRITE_BYTES)
+        except NGH2Error:
+            return b""
+
+    def _close(self, output: bytes) -> None:
         self._end()
+        if not self.transport.is_closing():
+            self.transport.write(output)
+            self._check_timer.cancel()
+            self._check_timer = self.loop.call_later(LINGER_SECONDS, self._check)
+            stop_sending(self.transport)
 
     def _end(self) -> None:
         if self._closed:

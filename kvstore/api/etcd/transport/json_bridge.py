@@ -86,6 +86,9 @@ class JsonBridge(Exchange, asyncio.Transport):
         self._reading = True
         self.connection.acknowledge(self)
 
+    def can_write_eof(self) -> bool:
+        return False
+
     def is_closing(self) -> bool:
         return self._closing
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, cast
 
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.api.etcd.transport.grpc_server import GrpcServer, refuse
+from kvstore.api.etcd.transport.grpc_wire import is_grpc
 from kvstore.api.etcd.transport.http2 import Exchange, Http2Connection, Http2Pool
 from kvstore.api.etcd.transport.json_bridge import JsonBridge
 from kvstore.api.http.connection import ServerState
@@ -72,7 +73,7 @@ class EtcdSite(TlsSite):
         return Http2Connection(self._pool, accepted, self._route)
 
     def _route(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, bytes]) -> Exchange:
-        if _is_grpc(headers):
+        if is_grpc(headers):
             return self._grpc.accept(connection, stream_id, headers)
         if not connection.is_full():
             return JsonBridge(connection, stream_id, headers, self._bounded)
@@ -81,14 +82,10 @@ class EtcdSite(TlsSite):
         return exchange
 
     def _refuse_plaintext(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, bytes]) -> Exchange:
-        if not _is_grpc(headers):
+        if not is_grpc(headers):
             return self._route(connection, stream_id, headers)  # the HTTP/1 server refuses it
         error = RpcError(Status.FAILED_PRECONDITION, "kvstore: this node requires TLS: use https://")
         return refuse(connection, stream_id, error)
-
-
-def _is_grpc(headers: dict[bytes, bytes]) -> bool:
-    return headers.get(b"content-type", b"").partition(b";")[0] in (b"application/grpc", b"application/grpc+proto")
 
 
 class _Undecided(asyncio.Protocol):
