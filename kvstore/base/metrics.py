@@ -68,6 +68,25 @@ class Histogram:
         return buckets
 
 
+def doubling_bounds(first: float, count: int) -> tuple[float, ...]:
+    """etcd's kind of buckets."""
+    return tuple([first * 2**power for power in range(count)])
+
+
+class DiskHistogram(Histogram):
+    """Also counts in the buckets of etcd's disk metrics, which cannot be derived from ours."""
+
+    __slots__ = ("doubling",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.doubling = Histogram(doubling_bounds(0.001, 14))
+
+    def observe(self, value: float, times: int = 1) -> None:
+        super().observe(value, times)
+        self.doubling.observe(value, times)
+
+
 # (attribute of Metrics, name without _total, help)
 _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("proposals", "kvstore_raft_proposals", "Commands proposed by leaders on this node."),
@@ -316,8 +335,8 @@ class Metrics:
 
     def _init_histograms(self) -> None:
         self.commit_seconds = Histogram()
-        self.fsync_seconds = Histogram()
-        self.flush_seconds = Histogram()
+        self.fsync_seconds = DiskHistogram()
+        self.flush_seconds = DiskHistogram()
         self.apply_seconds = Histogram()
         self.loop_stall_seconds = Histogram()
         self.gc_seconds = Histogram()

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 from aiohttp import web
 
-from kvstore.base.metrics import Metrics
+from kvstore.base.metrics import Histogram, Metrics
 from kvstore.base.tasks import Tasks, report_bug
 from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX, PacketAuthenticator, Refusal
 from kvstore.gossip.endpoint import Endpoint
@@ -156,6 +156,10 @@ class GossipDriver:
 
     def member(self, node: str) -> Member | None:
         return self._swim.member(node)
+
+    def round_trips(self, node: str) -> Histogram | None:
+        """The times of the probes that the node answered directly, if any."""
+        return self._swim.round_trips(node)
 
     def alive(self, node: str) -> bool:
         """Whether the node is alive or suspect."""

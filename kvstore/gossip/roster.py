@@ -14,9 +14,11 @@ import hashlib
 import random
 from collections.abc import Callable, Iterator
 
+from kvstore.base.metrics import Histogram, doubling_bounds
 from kvstore.gossip.member import Member
 from kvstore.gossip.suspicion import Suspicion
 
+ROUND_TRIP_BOUNDS = doubling_bounds(0.000_1, 16)
 SMALL_RING = 24
 """Rings up to this size are filtered and then sampled; larger ones use rejection sampling."""
 
@@ -30,7 +32,7 @@ def mark(member: Member) -> int:
 class Entry:
     """Local state about another node. Only Membership and Roster change its record."""
 
-    __slots__ = ("first_seen_gone", "heard", "in_ring", "mark", "member", "rtt", "since", "suspicion")
+    __slots__ = ("first_seen_gone", "heard", "in_ring", "mark", "member", "round_trips", "rtt", "since", "suspicion")
 
     def __init__(self, member: Member, now: float) -> None:
         self.member = member
@@ -41,12 +43,15 @@ class Entry:
         self.mark = 0  # its share of the digest; 0 when gone
         self.heard: float | None = None
         self.rtt: float | None = None
+        self.round_trips: Histogram | None = None
 
     def on_answer(self, seconds: float | None, now: float) -> None:
         """Record a direct ack. `seconds` is the round trip time, if known."""
         self.heard = now
         if seconds is not None:
             self.rtt = seconds if self.rtt is None else self.rtt + (seconds - self.rtt) / 8
+            self.round_trips = self.round_trips or Histogram(ROUND_TRIP_BOUNDS)
+            self.round_trips.observe(seconds)
 
 
 class Roster:

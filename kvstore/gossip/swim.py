@@ -21,6 +21,7 @@ from collections.abc import Sequence
 
 from msgspec import Raw
 
+from kvstore.base.metrics import Histogram
 from kvstore.gossip.awareness import Awareness
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import (
@@ -139,6 +140,10 @@ class Swim:
             return self.me
         entry = self._roster.get(node)
         return None if entry is None else entry.member
+
+    def round_trips(self, node: str) -> Histogram | None:
+        entry = self._roster.get(node)
+        return None if entry is None else entry.round_trips
 
     def view(self) -> list[MemberView]:
         """All members, starting with this node, whose own changes emit no events."""

@@ -100,7 +100,8 @@ class Replica:
         self.installing: tuple[bytes, bytes] | None = None  # range of an incoming snapshot; Raft is paused meanwhile
         self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
-        self.leader_changes = 0
+        self.leaders_seen = 0
+        self._leader_term = 0  # of the last one
         self.operations_read = 0  # running total, from which placement derives the read load
         self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
         self._routed: ShardDescriptor | None = None  # at the last `take_route_change`
@@ -449,7 +450,9 @@ class Replica:
     def on_role_change(self) -> None:
         raw = self.raw
         self._route_touched = True
-        self.leader_changes += 1
+        if raw.leader_id and raw.term != self._leader_term:
+            self._leader_term = raw.term
+            self.leaders_seen += 1
         self.environment.metrics.leader_changes += 1
         self.environment.metrics.leaderships += raw.role == Role.LEADER
         self.environment.metrics.elections += raw.role == Role.CANDIDATE

@@ -6,13 +6,26 @@ Invariant: nothing here returns a tenant's data, so health checks may use it wit
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvstore.base.errors import KVError
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.operations.etcd import Describe, Described
+from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
 PROBE_TIMEOUT_MS = 1_000
+
+
+class ReplicaStatus(NamedTuple):
+    nodes: list[str]  # the ids of those that have a replica
+    is_learner: bool
+    leaders_seen: int
+    commit_index: int
+    applied_index: int
+    revision: int
+    compacted_revision: int
+    size: int  # of data and history
 
 
 class Availability:
@@ -31,11 +44,30 @@ class Availability:
             self._shards.pop(keyspace, None)
         return route
 
-    def applied_revision(self, keyspace: int) -> int | None:
-        """The revision of this node's replica of the keyspace's only shard, if it has one."""
+    def _replica(self, keyspace: int) -> Replica | None:
+        """This node's replica of the keyspace's only shard, if it has one that runs."""
         route = self.route(keyspace)
         replica = None if route is None else self._router.replica(route.id)
-        return None if replica is None or replica.failed or replica.state is None else replica.state.revision
+        return None if replica is None or replica.failed else replica
+
+    def applied_revision(self, keyspace: int) -> int | None:
+        """The revision of this node's replica of the keyspace's only shard, if it has one."""
+        replica = self._replica(keyspace)
+        return None if replica is None or replica.state is None else replica.state.revision
+
+    def replica_status(self, keyspace: int) -> ReplicaStatus | None:
+        if (replica := self._replica(keyspace)) is None or (state := replica.state) is None:
+            return None
+        return ReplicaStatus(
+            nodes=[one.node for one in state.descriptor.replicas],
+            is_learner=replica.role_name == "learner",
+            leaders_seen=replica.leaders_seen,
+            commit_index=replica.raw.commit,
+            applied_index=state.applied_index,
+            revision=state.revision,
+            compacted_revision=0 if state.history is None else state.history.compacted_revision,
+            size=state.data_bytes + (0 if state.history is None else state.history.size),
+        )
 
     def leader(self, keyspace: int) -> str | None:
         """The name of the node that leads the keyspace's only shard."""

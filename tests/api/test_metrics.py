@@ -39,7 +39,7 @@ def test_every_number_of_metrics_is_scraped() -> None:
     """A counter that is bumped and never shown is a bug."""
     metrics = Metrics(node="n1", process=False)
     numbers = {name for name, one in vars(metrics).items() if type(one) is int}
-    histograms = {name for name, one in vars(metrics).items() if type(one) is Histogram}
+    histograms = {name for name, one in vars(metrics).items() if isinstance(one, Histogram)}
     assert numbers == {attribute for attribute, _, _ in module._COUNTERS}
     assert histograms == {attribute for attribute, _, _ in module._HISTOGRAMS}
 
