@@ -75,6 +75,7 @@ class PlacementAdmin:
             calls.operators.handled_by(self._operators_here),
             calls.cancel_operator.handled_by(self._cancel_here),
             calls.scatter.handled_by(self._scatter_here),
+            calls.keep_in_place.handled_by(self._keep_here),
             calls.take_off.handled_by(self._take_off_here),
             calls.merge_apart.handled_by(self._merge_apart_here),
             calls.drain.handled_by(self._drain_here),
@@ -101,6 +102,9 @@ class PlacementAdmin:
     async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
         """Spread these shards, or a keyspace's, over all nodes. Returns the shards and their running operators."""
         return await self._at_driver(calls.scatter(shards=list(shards), keyspace=keyspace))
+
+    async def keep_in_place(self, shard: int) -> None:
+        await self._at_driver(calls.keep_in_place(shard=shard))
 
     async def take_off(self, shard: int, node: str) -> tuple[bool, int | None]:
         """Move the replica to another node if possible, and wait for the move. Raises Unavailable.
@@ -202,6 +206,9 @@ class PlacementAdmin:
         if keyspace is not None and keyspace not in numbers:
             raise NotFound(f"there is no keyspace {keyspace!r}")
         return self.placement_service.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
+
+    async def _keep_here(self, *, shard: int) -> None:
+        self.placement_service.driver.view.keep(shard)
 
     async def _take_off_here(self, *, shard: int, node: str, operator: int) -> calls.TakingOff:
         member = self._node.led_records().named(node)  # `node` may also be the id of a former member

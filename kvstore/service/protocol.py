@@ -214,6 +214,9 @@ class Placement(Protocol):
     async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
         """Spread these shards, or a keyspace's, over all nodes. Returns the shards and the running operators."""
 
+    async def keep_in_place(self, shard: int) -> None:
+        """Exempt the shard from balancing by count or size for a few minutes."""
+
     async def cancel_operator(self, operator: int) -> dict[str, Any]: ...
 
 

@@ -132,3 +132,12 @@ async def test_asked_of_the_driver() -> None:
     with pytest.raises(Overloaded):
         placement_service.driver.scatter([2, 3], None)
     await placement_service.driver.close()
+
+
+def test_leader_balancing_leaves_kept_shards_for_a_while() -> None:
+    view = with_shards(picture("abc", rules=WIDE), "abc", "abc")
+    for shard in (*view.shards, 999):
+        view.keep(shard)
+    assert plans(view, balance_leaders) == []
+    view.now += KEPT_SECONDS + 1
+    assert plans(view, balance_leaders)

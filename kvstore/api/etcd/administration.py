@@ -6,13 +6,14 @@ Invariant: only the admin role can rewrite a node's files, because all keyspaces
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.directory import Directory
 from kvstore.api.etcd.privileges import SERVICE, Privileges
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
-from kvstore.base.errors import DiskFull, NotFound, Unavailable
+from kvstore.base.errors import DiskFull, KVError, NotFound, Unavailable
 from kvstore.service.availability import Availability
 from kvstore.service.protocol import Admin
 
@@ -58,6 +59,8 @@ class Administration:
             if (target := names.get(request.targetID)) is None:
                 raise errors.BAD_TRANSFEREE()
             audit["name"] = target
+            with suppress(KVError):  # without a driver, or with an older one, the move still works
+                await self._admin.placement.keep_in_place(route.id)
             try:
                 await self._admin.transfer(route.id, target)
             except NotFound:  # a learner

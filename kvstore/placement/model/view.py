@@ -25,7 +25,7 @@ from kvstore.placement.model.ranges import Ranges
 from kvstore.placement.model.shares import Crowding, least_crowding, node_shares, pairs
 
 SCATTER_SECONDS = 60.0  # a scatter ends after this long without an operator
-KEPT_SECONDS = 300.0  # how long balancing leaves scattered shards in place
+KEPT_SECONDS = 300.0  # how long balancing leaves scattered or kept shards in place
 AVOIDED_SECONDS = 600.0  # how long a shard avoids a node after failing to add a replica there
 UNEVEN_SECONDS = 600.0  # delay before retrying a load split that found no key; hot keys change over time
 
@@ -72,7 +72,7 @@ class View:
         self._uneven: dict[int, float] = {}  # shard -> when a load split may be retried
         self._learning: dict[int, float] = {}  # shard -> when a learner was first seen
         self.scattering: dict[tuple[int, ...], float] = {}  # set of shards -> time of its last activity
-        self._pinned_until: dict[int, float] = {}  # scattered shard -> when balancing may move it again
+        self._pinned_until: dict[int, float] = {}  # shard -> when balancing may move it again
         self._least: dict[int, Crowding] = {}  # cache of least_crowding, by replica count
         self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
         self._shares_until = 0.0  # the cache also expires when a down node becomes lost
@@ -321,6 +321,11 @@ class View:
         """Scatter these shards until no operator has run for SCATTER_SECONDS."""
         self.scattering[group] = self.now
         self._pinned_until |= dict.fromkeys(group, self.now + KEPT_SECONDS)
+
+    def keep(self, shard: int) -> None:
+        """Stop balancing by count or size from undoing a move that a user asked for."""
+        if shard in self.shards:
+            self._pinned_until[shard] = self.now + KEPT_SECONDS
 
     def end_scatters(self) -> None:
         """Expire the scatters that are complete or blocked."""
