@@ -6,6 +6,7 @@ Invariant: creations and cancellations are answered in the order of their reques
 Invariant: a progress response has a revision that every watch of the stream has reached, and no earlier response
            exceeds. Clients resume all their watches from it.
 Invariant: a watch leaves the stream in the same step in which its `canceled` response is sent.
+Invariant: no other watch's response comes between two fragments. etcd's Go client would lose events.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -23,15 +24,17 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
+from kvstore.api.etcd.watch_divided import Selection, WholeResponses, fragments
 from kvstore.api.etcd.watch_events import Frames
 from kvstore.api.etcd.watch_sink import EtcdWatch
 from kvstore.base.errors import Compacted, KVError, Overloaded, Retry, Unauthenticated
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import UNLISTED
 from kvstore.base.tasks import Tasks
-from kvstore.operations import ReadChanges, ReadOperation
+from kvstore.operations import ChangePage, ReadChanges, ReadOperation
 from kvstore.operations.etcd import Describe, Described
 from kvstore.service.watch.hub import STOPPING
+from kvstore.service.watch.watcher import DividedRevision
 
 STREAM_WATCHES_MAX = 20_000
 REQUESTS_MAX = 64  # unanswered requests of a stream; further ones wait in the transport
@@ -44,15 +47,16 @@ NO_WATCH = -1
 
 EMPTY_RANGE = "mvcc: watcher range is empty"
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+REVISION_TOO_LARGE = "kvstore: the events of one revision do not fit in a response; set `fragment` or omit `prev_kv`"
 
 _Answer = Callable[[], Awaitable[None]]
 
 
 def methods(batcher: Batcher) -> list[Method]:
-    frames = Frames()
+    frames, whole = Frames(), WholeResponses()
 
     async def watch(call: Call, stream: Stream) -> None:
-        await WatchStream(call, stream, batcher, frames).run()
+        await WatchStream(call, stream, batcher, frames, whole).run()
 
     return [Method("/etcdserverpb.Watch/Watch", ("watch",), pb.WatchRequest, streaming=watch)]
 
@@ -60,11 +64,16 @@ def methods(batcher: Batcher) -> list[Method]:
 class WatchStream:
     """Implements `watch_sink.Owner`."""
 
-    def __init__(self, call: Call, stream: Stream, batcher: Batcher, frames: Frames) -> None:
+    def __init__(self, call: Call, stream: Stream, batcher: Batcher, frames: Frames, whole: WholeResponses) -> None:
         self.frames = frames
         self._call = call
         self._stream = stream
         self._batcher = batcher
+        self._whole = whole
+        self._large = asyncio.Lock()  # held while a watch is sent a divided revision
+        self._fragmented: EtcdWatch | None = None  # the watch whose last fragment is still to come
+        self._unfragmented = asyncio.Event()
+        self._postponed: list[Message] = []  # until then: only what was already under way
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks(self._fail)
         self._answers: asyncio.Queue[_Answer] = asyncio.Queue(REQUESTS_MAX)
@@ -111,7 +120,7 @@ class WatchStream:
     async def _answer(self) -> None:
         while True:
             answer = await self._answers.get()
-            await self._stream.drain()
+            await self._drain()
             await answer()
 
     async def _result(self, read: Awaitable[Any], operation: ReadOperation) -> Any:
@@ -184,7 +193,7 @@ class WatchStream:
         """This polls, so that a write costs nothing for the watches that it does not concern."""
         delay = PROGRESS_POLL_SECONDS_MIN
         while self._progress:
-            await self._stream.drain()
+            await self._drain()
             slowest = min(self._watches.values(), key=attrgetter("reached"), default=None)
             reached = float("inf") if slowest is None else slowest.reached
             while self._progress and (revision := max(self._progress[0], self._revision)) <= reached:
@@ -202,10 +211,20 @@ class WatchStream:
         if not self._failed.done():
             self._revision = max(self._revision, revision)
             response.header.CopyFrom(self._call.header(revision))
-            self._stream.send(Composed(response, "events", [events]) if events else response)
+            message = Composed(response, "events", [events]) if events else response
+            if self._fragmented is None or self._fragmented.id == response.watch_id:
+                self._stream.send(message)
+            else:
+                self._postponed.append(message)
+
+    async def _drain(self) -> None:
+        await self._stream.drain()
+        while self._fragmented is not None:
+            await self._unfragmented.wait()
+            await self._stream.drain()
 
     def has_room(self, watch: EtcdWatch) -> bool:
-        if self._stream.has_room():
+        if self._fragmented is None and self._stream.has_room():
             return True
         if not self._blocked:
             self._tasks.spawn(self._resume_blocked())
@@ -213,16 +232,83 @@ class WatchStream:
         return False
 
     async def _resume_blocked(self) -> None:
-        await self._stream.drain()
+        await self._drain()
         blocked, self._blocked = self._blocked, {}
         for watch in filter(None, map(self._watches.get, blocked)):
             watch.resume()
+
+    # -- divided revisions
+
+    async def _send_divided(self, watch: EtcdWatch, revision: int) -> None:
+        """Send the revision to a watch that has no watcher, and open one after it."""
+        watch.advance(revision - 1)
+        try:
+            async with self._large:
+                await self._stream.drain()
+                if revision >= watch.first and self._is_open(watch):
+                    wanted = watch.selection(revision)
+                    await (self._send_fragments if wanted.options.fragment else self._send_whole)(watch, wanted)
+        except RpcError as error:
+            if error.message == errors.COMPACTED.message:
+                await self._end_compacted(watch)
+            elif error.status in (Status.UNAVAILABLE, Status.UNAUTHENTICATED):
+                raise
+            else:
+                self._end(watch, cancel_reason=_reason(error))
+        else:
+            watch.advance(revision)
+            self._interrupt(watch)
+        finally:
+            if self._fragmented is watch:
+                self._end_fragments()
+
+    async def _read_changes(self, operation: ReadChanges) -> ChangePage:
+        page: ChangePage = await self._result(self._batcher.read(self._call, operation), operation)
+        return page
+
+    async def _send_whole(self, watch: EtcdWatch, wanted: Selection) -> None:
+        async with self._whole.holding(self._call, self._read_changes, wanted) as events:
+            if events is None:
+                # Clients list again, or resume at `compact_revision`, which must therefore be past this revision.
+                self._end(watch, compact_revision=wanted.revision + 1, cancel_reason=REVISION_TOO_LARGE)
+            elif events:
+                await self._drain()
+                self._send_events(watch, wanted.revision, events, more=False)
+                await self._stream.drain()
+
+    async def _send_fragments(self, watch: EtcdWatch, wanted: Selection) -> None:
+        async with aclosing(fragments(self._call, self._read_changes, wanted)) as found:
+            async for events, more in found:
+                await self._stream.drain()
+                if not self._is_open(watch):
+                    return
+                self._send_events(watch, wanted.revision, events, more=more)
+                if more:
+                    self._fragmented = watch
+                    self._unfragmented.clear()
+
+    def _send_events(self, watch: EtcdWatch, revision: int, events: list[bytes], *, more: bool) -> None:
+        if self._is_open(watch) and not self._failed.done():
+            self._revision = max(self._revision, revision)
+            head = pb.WatchResponse(header=self._call.header(revision), watch_id=watch.id, fragment=more)
+            self._stream.send(Composed(head, "events", events))
+
+    def _end_fragments(self) -> None:
+        self._fragmented, postponed, self._postponed = None, self._postponed, []
+        self._unfragmented.set()
+        for message in postponed:
+            self._stream.send(message)
+
+    def _is_open(self, watch: EtcdWatch) -> bool:
+        return self._watches.get(watch.id) is watch
 
     # -- watches that fail
 
     def on_end(self, watch: EtcdWatch, error: KVError) -> None:
         if fatal := _stream_error(error):
             self._fail(fatal)
+        elif isinstance(error, DividedRevision):
+            self._tasks.spawn(self._send_divided(watch, error.revision))
         elif isinstance(error, Compacted):
             self._tasks.spawn(self._end_compacted(watch))
         elif error.info.retry == Retry.NEVER or isinstance(error, Overloaded):  # the latter: too many watches
@@ -239,7 +325,7 @@ class WatchStream:
         await asyncio.sleep(RETRY_SECONDS)
         interrupted, self._interrupted = self._interrupted, []
         for watch in interrupted:
-            if self._watches.get(watch.id) is watch:
+            if self._is_open(watch):
                 try:
                     watch.open(self._call)
                 except KVError as error:
@@ -247,7 +333,7 @@ class WatchStream:
 
     async def _end_compacted(self, watch: EtcdWatch) -> None:
         operation = ReadChanges(0, watch.start, [(watch.start, UNLISTED)], watch.end)
-        page = await self._result(self._batcher.read(self._call, operation), operation)
+        page = await self._read_changes(operation)
         if watch.reached < page.oldest <= watch.first:  # it starts in the future, and needs nothing that was dropped
             watch.begin(page.revision)
             self._interrupt(watch)
@@ -255,7 +341,7 @@ class WatchStream:
             self._end(watch, page.revision, compact_revision=page.oldest)
 
     def _end(self, watch: EtcdWatch, revision: int = 0, **fields: object) -> None:
-        if self._watches.get(watch.id) is watch:
+        if self._is_open(watch):
             del self._watches[watch.id]
             watch.close()
             self.send(pb.WatchResponse(watch_id=watch.id, canceled=True, **fields), max(revision, self._revision))

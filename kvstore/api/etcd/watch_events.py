@@ -83,6 +83,16 @@ class Frames:
         self._last = None
 
 
+def encode_events(changes: list[Change], options: Options) -> bytes:
+    """A serialized response that holds only the wanted events."""
+    response = pb.WatchResponse()
+    for change in changes:
+        if options.puts if change.record else options.deletes:
+            _fill_event(response.events.add(), change, options)
+    data: bytes = response.SerializeToString()
+    return data
+
+
 def _shared(revision: int, response: Message, size: int) -> tuple[int, Message, bytes]:
     if size <= COPIED_BYTES_MAX:
         return revision, response, b""

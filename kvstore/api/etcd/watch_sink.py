@@ -14,6 +14,7 @@ import msgspec
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.convert import key_range
 from kvstore.api.etcd.rpc import Call, Message
+from kvstore.api.etcd.watch_divided import Selection
 from kvstore.api.etcd.watch_events import Frames, Options
 from kvstore.base.errors import KVError
 from kvstore.base.key_ranges import key_after
@@ -78,6 +79,13 @@ class EtcdWatch:
         request.previous = True  # a deletion's order is stored there
         request.after, request.current = self._reached, max(self._reached, self._created)
         self._watcher = call.service.open_watch(request, self)
+
+    def selection(self, revision: int) -> Selection:
+        return Selection(revision, self.start, self.end, self._options)
+
+    def advance(self, revision: int) -> None:
+        """Every event up to this revision has been sent."""
+        self._reached = max(self._reached, revision)
 
     def expect(self, revision: int) -> None:
         """Have the feed fetch the changes up to a revision that is known to exist."""

@@ -18,11 +18,11 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
-from kvstore.service.watch.deltas import cost_of, for_stream, next_page, small_frames
+from kvstore.service.watch.deltas import cost_of, for_stream, next_page, small_frames, whole_revisions
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.retry import retrying
 from kvstore.service.watch.source import Source
-from kvstore.service.watch.watcher import RevisionWatch, Watcher
+from kvstore.service.watch.watcher import DividedRevision, RevisionWatch, Watcher
 
 WORKERS_MAX = 4
 LISTING_PIECES_MAX = POSITION_PIECES_MAX // 4  # each page may add a piece, and catching up joins them again
@@ -84,7 +84,12 @@ class CatchUp:
             key = next((start for start, _ in missing if start >= watcher.cursor), missing[0][0])
             deltas = await retrying(partial(self._read_changes, watcher, key))
             await slices.pause()
+            part = None
+            if isinstance(watcher.request, RevisionWatch):
+                deltas, part = whole_revisions(deltas, position.end)
             await self._send_page(watcher, deltas, slices)
+            if part is not None and position.at(position.start) == part.upto - 1:
+                raise DividedRevision(part.upto)
             await slices.pause()
             # No await separates the end of this from joining, so a watcher can reach the frontier of busy shards.
             await self._send_page(watcher, source.recent(position, position.start, position.end), slices)

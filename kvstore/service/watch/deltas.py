@@ -95,6 +95,13 @@ def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool, di
     return page
 
 
+def whole_revisions(deltas: list[Delta], end: bytes) -> tuple[list[Delta], Delta | None]:
+    """Separate the first part of a divided revision, if any, from the changes of a range that ends at `end`."""
+    if deltas and (last := deltas[-1]).end and (not end or last.end < end):
+        return deltas[:-1], last
+    return deltas, None
+
+
 def small_frames(page: list[Delta]) -> Iterator[list[Delta]]:
     """Divide a page of changes between revisions, after about SMALL_FRAME_BYTES."""
     frame: list[Delta] = []

@@ -138,6 +138,17 @@ class Feed:
         self.frontier.advance(start, end, revision)
         self._sent.advance(start, end, revision)
 
+    def pass_over(self, start: bytes, end: bytes, revision: int) -> None:
+        """Advance an etcd keyspace over its next revision, which changed only keys of this range.
+
+        Watchers of those keys fall behind and read it from history. The others do not wait for them.
+        """
+        self.drain()
+        if self.frontier.pieces() == [(b"", revision - 1)]:
+            self.skip(start, end, revision)
+            self.frontier.advance(b"", b"", revision)
+            self._sent.advance(b"", b"", revision)
+
     def publish(self, deltas: list[Delta]) -> None:
         self._pending += deltas
         if self._pause is None:

@@ -5,6 +5,7 @@ is a read that does not wake a hibernating group, except in lease mode. Otherwis
 
 Invariant: every listed range of the frontier has a follower. Splits and merges hand ranges over.
 Invariant: a range becomes unlisted again only when no watcher overlaps it, and the feed is not sending.
+Invariant: the frontier of an etcd keyspace is one revision. It passes over a divided revision in one step.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from functools import partial
 from kvstore.base.errors import Compacted, KVError, Unavailable
 from kvstore.base.key_ranges import overlap
 from kvstore.base.long_work import finish
-from kvstore.base.position import UNLISTED
+from kvstore.base.position import UNLISTED, Position
 from kvstore.base.shards import Route
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta
-from kvstore.service.watch.deltas import lowest, part_of
+from kvstore.service.watch.deltas import lowest, part_of, whole_revisions
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.retry import retrying
 from kvstore.service.watch.source import Source
@@ -142,6 +143,11 @@ class Followers:
         before = part_of(feed.frontier, route.start, route.end)
         try:
             deltas = await source.changes(route, before, previous=True, wait_ms=POLL_MS)
+            if source.is_etcd():
+                deltas, part = whole_revisions(deltas, route.end)
+                if part is not None and not deltas:
+                    first = part.changes[0].key if part.changes else part.end
+                    feed.pass_over(first, await self._unchanged_from(route, part), part.upto)
         except Compacted:
             revision = await source.revision(route)
             feed.flush()
@@ -166,6 +172,19 @@ class Followers:
             for _, _, revision in feed.frontier.within(start, end)
         ):  # otherwise a part of the range was restarted during the poll, and may need what the reply omits
             feed.publish(deltas)
+
+    async def _unchanged_from(self, route: Route, part: Delta) -> bytes:
+        """The lowest start of a watched range from which the part's revision changed no key, or b"" if none."""
+        starts = sorted({group.start for group in self._feed.overlapping(part.end, b"") if group.start >= part.end})
+        low, high = 0, len(starts)
+        while low < high:
+            middle = (low + high) // 2
+            rest, *_ = await self._source.changes(route, Position([(starts[middle], part.after)], b""), previous=False)
+            if rest.end or any(one.revision == part.upto for one in rest.changes):
+                low = middle + 1
+            else:
+                high = middle
+        return starts[low] if low < len(starts) else b""
 
 
 def _ends_before(end: bytes, other: bytes) -> bool:

@@ -144,7 +144,7 @@ class WatchHub:
         if number not in self._keyspaces:
             self._keyspaces[number] = KeyspaceWatches(
                 origin_of(self._cluster, number),
-                Source(number, self._router, self._tail),
+                Source(number, self._router, self._tail, partial(self._gate.tenants.is_etcd, number)),
                 self._tasks,
                 self._environment.metrics,
                 partial(self._gate.tenants.admit, number, [Scan(0, b"", b"")], write=False),
@@ -164,6 +164,8 @@ class WatchHub:
     def _publish(self, keyspace: int, deltas: list[Delta]) -> None:
         if keyspace in self._keyspaces:
             self._keyspaces[keyspace].feed.publish(deltas)
+            if not deltas:  # the replica left a gap
+                self._keyspaces[keyspace].followers.tick()
 
     def _on_crash(self, error: BaseException) -> None:
         """A watch that depended on the task would stall silently, so all must resume."""

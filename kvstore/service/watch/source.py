@@ -5,6 +5,8 @@ The reads are the node's own: callers check access. All raise KVError, and Stale
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from kvstore.base.errors import Code, Compacted, StaleRoute, TooLarge, error_type
@@ -23,8 +25,9 @@ ATTEMPT_MS = 1_500
 
 
 class Source:
-    def __init__(self, keyspace: int, router: ShardRouter, tail: Tail) -> None:
+    def __init__(self, keyspace: int, router: ShardRouter, tail: Tail, is_etcd: Callable[[], bool]) -> None:
         self.keyspace = keyspace
+        self.is_etcd = is_etcd
         self.tail = tail
         self._router = router
         self._attempt_ms = int(ATTEMPT_MS * router.environment.config.timeout_scale)

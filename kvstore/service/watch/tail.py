@@ -74,10 +74,11 @@ class Tail:
                     replica.state.observer = None
 
     def _on_applied(self, keyspace: int, delta: Delta | None) -> None:
-        if delta is not None:  # dropped changes leave a gap in the revisions, which the follower finds
-            if not self._queued:
-                self._router.after_iteration(self._flush)
-            self._queued.setdefault(keyspace, []).append(delta)
+        if not self._queued:
+            self._router.after_iteration(self._flush)
+        queued = self._queued.setdefault(keyspace, [])
+        if delta is not None:  # unreported changes leave a gap in the revisions, which the follower finds
+            queued.append(delta)
 
     def _flush(self) -> None:
         queued, self._queued = self._queued, {}
@@ -86,8 +87,8 @@ class Tail:
             for delta in deltas:
                 self.recent.add(keyspace, delta, now)
             self._publish(keyspace, deltas)
-            for delta in deltas:
-                if (polled := self._polled.get((keyspace, delta.start))) is not None:
+            for start in [delta.start for delta in deltas] or [b""]:
+                if (polled := self._polled.get((keyspace, start))) is not None:
                     self._wake(polled[0])
                     if not self._committed:
                         self._loop.call_later(COMMIT_SECONDS, self._send_commits)

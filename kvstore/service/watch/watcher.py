@@ -27,6 +27,17 @@ class RevisionWatch(Watch, gc=False):
     current: int = 0  # a recent revision of the keyspace, at least `after`
 
 
+class DividedRevision(KVError):
+    """Ends a RevisionWatch that has been sent everything before a revision that does not fit in a frame.
+
+    Its owner reads that revision from history, and opens another watch after it.
+    """
+
+    def __init__(self, revision: int) -> None:
+        super().__init__(f"revision {revision} does not fit in a frame")
+        self.revision = revision
+
+
 class Sink(Protocol):
     """Receives the output of watches. Its methods must not call back into a watcher, except for `hold`."""
 

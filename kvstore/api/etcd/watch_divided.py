@@ -1,0 +1,128 @@
+"""Sends a watch a revision that history stores divided, such as a large DeleteRange. Its events are in key order.
+
+With `fragment`, the events are sent while they are read. Without it, etcd's clients need them in one response, because
+they resume after the revision of the last event that they received.
+
+Invariant: a watch gets the whole revision or ends as compacted. Fragments without a last one count for nothing.
+Invariant: the large responses that are being built or wait for their readers share HELD_BYTES_MAX.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from kvstore.api.etcd import watch_events
+from kvstore.api.etcd.rpc import Call
+from kvstore.api.etcd.watch_events import Options, encode_events
+from kvstore.base.limits import MIB
+from kvstore.base.shares import Shares
+from kvstore.operations import ChangePage, ReadChanges
+
+WHOLE_BYTES_MAX = 64 * MIB  # half of what an HTTP/2 connection may buffer
+HELD_BYTES_MAX = 192 * MIB  # half of what all connections may buffer
+WAIT_SECONDS_MAX = 30.0  # for any reader to take its response
+POLL_SECONDS = 0.05
+EVENTS_PER_STEP = 128
+
+Read = Callable[[ReadChanges], Awaitable[ChangePage]]
+
+
+class Selection(NamedTuple):
+    """What a watch wants of one revision."""
+
+    revision: int
+    start: bytes
+    end: bytes
+    options: Options
+
+
+async def _pieces(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[bytes]:
+    """The serialized events, a few at a time. Raises RpcError."""
+    revision, start, end, options = wanted
+    slices = call.slices()
+    while True:
+        await slices.next()
+        part = (await read(ReadChanges(0, start, [(start, revision - 1)], end, options.previous))).deltas[0]
+        await slices.next()
+        for first in range(0, len(part.changes), EVENTS_PER_STEP):
+            changes = [one for one in part.changes[first : first + EVENTS_PER_STEP] if one.revision == revision]
+            if piece := encode_events(changes, options):
+                yield piece
+            await slices.pause()
+        if part.end == end:
+            return
+        start = part.end
+
+
+async def fragments(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[tuple[list[bytes], bool]]:
+    """The events of each fragment, and whether another follows. Raises RpcError."""
+    fragment: list[bytes] = []
+    size = 0
+    async with aclosing(_pieces(call, read, wanted)) as pieces:
+        async for piece in pieces:
+            if fragment and size + len(piece) > watch_events.RESPONSE_BYTES:
+                yield fragment, True
+                fragment, size = [], 0
+            fragment.append(piece)
+            size += len(piece)
+    if fragment:
+        yield fragment, False
+
+
+class WholeResponses:
+    def __init__(self) -> None:
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._held = Shares(HELD_BYTES_MAX)
+        self._released_at = 0.0
+        self._waiting = 0
+        self._last: tuple[object, list[bytes] | None] | None = None  # kept while watches wait, which often want it too
+
+    @asynccontextmanager
+    async def holding(self, call: Call, read: Read, wanted: Selection) -> AsyncIterator[list[bytes] | None]:
+        """The events, or None if they exceed the limits. Leave once the reader has them. Raises RpcError."""
+        loop = asyncio.get_running_loop()
+        keyspace, began, size = call.keyspace, loop.time(), 0
+        events: list[bytes] | None = None
+        self._waiting += 1
+        try:
+            async with self._turns.setdefault(keyspace, asyncio.Lock()):
+                while not (allowed := self._held.allows(keyspace, WHOLE_BYTES_MAX)):
+                    if loop.time() > max(began, self._released_at) + WAIT_SECONDS_MAX:
+                        break
+                    await asyncio.sleep(POLL_SECONDS)
+                if allowed:
+                    events = await self._build(call, read, wanted)
+                    self._held.add(keyspace, size := sum(map(len, events or ())))
+        finally:
+            self._waiting -= 1
+            if not self._waiting:
+                self._last = None
+        try:
+            yield events
+        finally:
+            if size:
+                self._held.add(keyspace, -size)
+                self._released_at = loop.time()
+
+    async def _build(self, call: Call, read: Read, wanted: Selection) -> list[bytes] | None:
+        name = call.keyspace, call.header(0).cluster_id, wanted  # a recreated keyspace has a new id
+        if self._last is not None and self._last[0] == name:
+            return self._last[1]
+        self._last = None
+        events: list[bytes] = []
+        size = 0
+        self._held.add(call.keyspace, WHOLE_BYTES_MAX)
+        try:
+            async with aclosing(_pieces(call, read, wanted)) as pieces:
+                async for piece in pieces:
+                    if (size := size + len(piece)) > WHOLE_BYTES_MAX:
+                        break
+                    events.append(piece)
+        finally:
+            self._held.add(call.keyspace, -WHOLE_BYTES_MAX)
+        self._last = name, events if size <= WHOLE_BYTES_MAX else None
+        return self._last[1]
