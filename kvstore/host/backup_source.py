@@ -16,7 +16,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
 from kvstore.base.long_work import Slices
 from kvstore.operations import Change
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import decode_block, is_lease_note
+from kvstore.state.change_log import PartFilter, decode_block, is_lease_note
 from kvstore.state.lease_records import Lease, is_lease_key, key_lease
 from kvstore.state.overlay import Overlay, Replaced
 from kvstore.state.pins import PIN_LOST, is_pinned, keeps_cut
@@ -120,9 +120,13 @@ class PieceSource:
             raise Compacted(PIN_LOST.message)
         overlay = Overlay(start, end, revision, bytes_max=OVERLAY_BYTES_MAX)
         has_notes = any(one.cut for one in history.pins)
+        parts = PartFilter()
         for span in history.spans:
             if (after := overlay.read_upto(span)) < span.upto:
                 for _, block in self.reader.records(*block_bounds(span.origin, after, span.upto)):
+                    if parts.skips(block, overlay.start, overlay.end):
+                        await slices.pause()
+                        continue
                     overlay.add(span, block.mod_revision, block.value, start)
                     for change in decode_block(block.value) if has_notes else ():
                         if change.revision > revision and is_lease_note(change):

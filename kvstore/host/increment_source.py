@@ -19,7 +19,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB
 from kvstore.base.long_work import Steps
 from kvstore.host.backup_source import LeaseList, attributes_of, chunks_of
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import PinnedChange, decode_pinned_block, is_lease_note
+from kvstore.state.change_log import PartFilter, PinnedChange, decode_pinned_block, is_lease_note
 from kvstore.state.lease_records import key_lease
 from kvstore.state.pins import PIN_LOST, keeps_cut
 from kvstore.state.shard_meta import decode_meta
@@ -74,8 +74,12 @@ class IncrementSource:
 
     def load(self) -> Steps[None]:
         """Read the history. This may lower `end`."""
+        parts = PartFilter()
         for bounds in self._blocks:
             for _, block in self._view.records(*bounds):
+                if block is not None and parts.skips(block, *self._user_bounds()):
+                    yield None
+                    continue
                 changes = [] if block is None else decode_pinned_block(block.value)
                 for first in range(0, len(changes), CHANGES_PER_STEP):
                     self._add(changes[first : first + CHANGES_PER_STEP])
@@ -83,6 +87,9 @@ class IncrementSource:
                 if self._changed.bytes > CHANGES_BYTES_MAX:
                     yield from self._narrow()
         self._changed.seal()
+
+    def _user_bounds(self) -> tuple[bytes, bytes]:
+        return self.start[KEYSPACE_PREFIX_BYTES:], self.end[KEYSPACE_PREFIX_BYTES:]
 
     def _add(self, changes: list[PinnedChange]) -> None:
         prefix, start, end, changed = self.start[:KEYSPACE_PREFIX_BYTES], self.start, self.end, self._changed

@@ -183,6 +183,24 @@ class Divided:
         return number < len(self.starts) and (not end or self.starts[number] < end)
 
 
+class PartFilter:
+    """Tells a reader of consecutive stored records which of them it need not decode."""
+
+    def __init__(self) -> None:
+        self._divided: Divided | None = None
+        self._number = 0  # of its next part
+
+    def skips(self, block: Record, start: bytes, end: bytes) -> bool:
+        """Whether this is an index, or a part without keys of the range. Raises DamagedRecord."""
+        if block.version == INDEX:
+            self._divided, self._number = Divided(0, block), 0
+            return True
+        if block.version != PART or (divided := self._divided) is None or divided.revision != block.mod_revision:
+            return False
+        self._number += 1
+        return self._number <= divided.part_of(start) or not divided.reaches(self._number - 1, end)
+
+
 def _packed(groups: Iterable[list[Change]]) -> list[tuple[int, list[Change]]]:
     """Join consecutive groups up to BLOCK_BYTES, and return each result with its size."""
     sizes: list[int] = []

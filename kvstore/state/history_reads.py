@@ -37,6 +37,7 @@ from kvstore.storage.protocol import Record
 
 READ_BYTES_MAX = MIB
 BLOCK_COST_BYTES = 512  # charged per block, since small ones cost more to fetch than to decode
+PART_COST_BYTES = 512  # likewise for each part of a divided revision
 CHANGE_COST_BYTES = 300  # charged per returned change, so that a page is about one frame of a watch
 SEARCH_DISCOUNT = 4  # searching a block is this much cheaper than decoding it
 BLOCKS_PER_SCAN_MAX = 128
@@ -114,6 +115,7 @@ class HistoryReader:
         changes: list[Change] = []
         while True:
             changes += self._select(self._part(divided, number), start, end, after, previous=previous)
+            self._budget -= PART_COST_BYTES
             number += 1
             if not divided.reaches(number, end):
                 return Delta(start, end, after, divided.revision, changes)

@@ -30,11 +30,11 @@ from kvstore.operations.past import (
 )
 from kvstore.operations.snapshots import PageAt
 from kvstore.state.apply import Executor
-from kvstore.state.change_log import INDEX, Divided, decode_block, is_note, plain
+from kvstore.state.change_log import INDEX, PART, Divided, decode_block, is_note, plain
 from kvstore.state.history import History, Span
 from kvstore.state.history_reads import CHANGE_COST_BYTES, SEARCH_DISCOUNT, HistoryReader
 from kvstore.state.past_scan import overlay_at, page_at
-from kvstore.storage.planes import block_bounds
+from kvstore.storage.planes import block_bounds, block_key
 from kvstore.storage.protocol import Record
 
 NOT_TIMED: Final = Failure(
@@ -112,11 +112,13 @@ class TimeReader(HistoryReader):
         return low
 
     def _block_after(self, span: Span, revision: int) -> Record | None:
-        """The next block, or a part of it. This is not charged to the budget, so that a search never uses it up."""
+        """The next block or index. This is not charged to the budget, so that a search never uses it up."""
         if revision >= span.upto:
             return None
         pairs, _ = self._store.scan(*block_bounds(span.origin, revision, span.upto), limit=1, bytes_max=1)
         self.value_bytes += sum([len(block.value) for _, block in pairs])
+        if pairs and (part := pairs[0][1]).version == PART:  # only the index has the revision's timestamp
+            return self._store.get(block_key(span.origin, part.mod_revision))
         return pairs[0][1] if pairs else None
 
     def _list(self, read: RangeHistory, bounds: tuple[bytes, bytes]) -> RangeChanges:
