@@ -152,6 +152,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "Incoming connections that used plaintext although this node has TLS."),
     ("etcd_connections_dropped", "kvstore_etcd_connections_dropped",
      "HTTP/2 connections closed for a protocol error, a flood, a stalled reader or lack of buffer space."),
+    ("etcd_snapshot_bytes", "kvstore_etcd_snapshot_bytes", "Bytes of etcd snapshots sent."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
@@ -345,6 +346,7 @@ class Metrics:
 
     def _init_etcd(self) -> None:
         self.etcd_connections_dropped = 0
+        self.etcd_snapshot_bytes = 0
         self.etcd_requests: dict[tuple[str, str], int] = {}  # by method and status
         self.etcd_seconds: dict[str, Histogram] = {}  # by method
 

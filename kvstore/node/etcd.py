@@ -20,6 +20,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.api.etcd import election, kv, lease, lock, watch
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.endpoint import Endpoint
+from kvstore.api.etcd.snapshot import Snapshots
 from kvstore.api.etcd.transport import gateway
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
 from kvstore.api.etcd.transport.http2 import Http2Pool
@@ -28,6 +29,7 @@ from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.connection_slots import ConnectionSlots
 from kvstore.api.http.server import ApiRunner
+from kvstore.api.rest.backup import BackupRelay, Pieces
 from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
 from kvstore.base.metrics import Metrics
@@ -38,6 +40,7 @@ from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.availability import Availability
 from kvstore.service.service import Service
+from kvstore.transport.peer_dialer import PeerDialer
 from kvstore.transport.quiet_log import QuietLog
 
 if TYPE_CHECKING:
@@ -59,6 +62,7 @@ class NodeParts:
     peers: PeerClient
     slots: ConnectionSlots
     tls: NodeTls | None
+    dialer: PeerDialer
     cluster: str
     disk_full: Callable[[], bool]
     peer_alive: Callable[[str], bool]
@@ -93,6 +97,7 @@ class NodeEtcd:
         availability = Availability(parts.router, parts.peer_alive)
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
         methods += lease.methods(batcher, availability, parts.admin.renewal_backlog.note)
+        methods += self._snapshots(parts, availability).methods()
         guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         for address, listener in self.sockets.items():
             endpoint = Endpoint(
@@ -122,6 +127,17 @@ class NodeEtcd:
             self._exits.push_async_callback(grpc.close)
             self._held[address] = EtcdSite(runner, listener, grpc, pool)
         self._exits.push_async_callback(self._close)
+
+    def _snapshots(self, parts: NodeParts, availability: Availability) -> Snapshots:
+        return Snapshots(
+            backups=parts.admin.backups,
+            pieces=Pieces(parts.service, metrics=self._metrics, node_name=self._config.name, cluster_id=parts.cluster),
+            relay=BackupRelay(dialer=parts.dialer),
+            availability=availability,
+            authenticator=parts.authenticator,
+            metrics=self._metrics,
+            folder=self._config.data,
+        )
 
     async def open_listeners(self) -> None:
         """Raises StartRefused if a keyspace can never be served."""

@@ -263,6 +263,7 @@ class Node:
                 peers=peers,
                 slots=self.http.slots,
                 tls=self.tls,
+                dialer=self._dialer,
                 cluster=cluster,
                 disk_full=lambda: self.host.environment.disk_full,
                 peer_alive=self.host.core.liveness.is_alive,

@@ -40,6 +40,12 @@ def disk_space(path: Path) -> tuple[int, int]:
     return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
 
+def free_bytes_wanted(path: Path) -> int:
+    """What temporary files must leave free, so that they never make the node refuse writes."""
+    bound = max(DISK_FREE_BYTES_MIN, int(disk_space(path)[1] * DISK_FREE_FRACTION_MIN))
+    return bound + int(bound * _MARGIN_FRACTION)
+
+
 class DiskWatch:
     def __init__(
         self,

@@ -102,6 +102,12 @@ def decode_data(key: bytes, raw: bytes) -> Record:
     return Record(raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)
 
 
+def split_data(raw: bytes) -> tuple[int, int, int, bytes]:
+    """The mod revision, create revision, version and value of a record that has passed `check`."""
+    mod, create, version = _unpack_data(raw)
+    return mod, create, version, raw[_DATA_HEAD_BYTES:-CRC_BYTES]
+
+
 def data_bytes(key: bytes, raw: bytes | None) -> int:
     """The size of the full key plus the value, or 0 if there is no record."""
     return 0 if raw is None else len(key) + len(raw) - _DATA_BYTES_MIN

@@ -23,7 +23,7 @@ SERVICES = {
     "etcdserverpb.Watch": "Watch",
     "etcdserverpb.Lease": "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases",
     "etcdserverpb.Cluster": "MemberList",
-    "etcdserverpb.Maintenance": "Status Alarm Hash HashKV Defragment MoveLeader",
+    "etcdserverpb.Maintenance": "Status Alarm Hash HashKV Defragment MoveLeader Snapshot",
     "etcdserverpb.Auth": "Authenticate",
     "v3lockpb.Lock": "Lock Unlock",
     "v3electionpb.Election": "Campaign Proclaim Leader Observe Resign",
@@ -36,6 +36,7 @@ ROUTES = {
     "Txn": "kv/txn",
     "Compact": "kv/compaction",
     "Watch": "watch",
+    "Snapshot": "maintenance/snapshot",
     **{name: "lease/" + name.removeprefix("Lease").lower() for name in SERVICES["etcdserverpb.Lease"].split()},
 }
 

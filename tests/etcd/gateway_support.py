@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 from kvstore.api.etcd import election, kv, lease, lock, watch
 from kvstore.api.etcd.endpoint import Endpoint
+from kvstore.api.etcd.snapshot import Snapshots
 
 
 def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
@@ -26,5 +27,7 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
 def all_methods():
     data = [method for module in (kv, watch, lock, election) for method in module.methods(Mock())]
     data += lease.methods(Mock(), Mock(), Mock())
+    needs = ("backups", "pieces", "relay", "availability", "authenticator", "metrics", "folder")
+    data += Snapshots(**dict.fromkeys(needs, Mock())).methods()
     parts = dict.fromkeys(("service", "availability", "authenticator", "admin", "client_urls", "disk_full"), Mock())
     return list(Endpoint("etcd", data, fixed=True, cluster_id="", node_name="", **parts).methods.values())

@@ -84,7 +84,7 @@ def refusal(client, method, **fields):
 
 def test_every_rpc_needs_a_grant_on_the_keyspace(cluster, connect):
     private = [method for method in all_methods() if not method.public]
-    assert len(private) == 24
+    assert len(private) == 26
     for token, texts in (
         ("", ["user name is empty"]),
         ("wrong", ["invalid auth token", "too many requests"]),

@@ -13,7 +13,6 @@ REPLACEMENTS = {
     "Cluster/MemberPromote": ("cluster/member/promote", "kvctl replicas add"),
     "Cluster/MemberRemove": ("cluster/member/remove", "kvctl node remove"),
     "Cluster/MemberUpdate": ("cluster/member/update", "kvstore serve --advertise"),
-    "Maintenance/Snapshot": ("maintenance/snapshot", "kvctl backup"),
     "Maintenance/Downgrade": ("maintenance/downgrade", "kvctl export"),
     "Auth/AuthEnable": ("auth/enable", "kvstore serve --root-token-file"),
     "Auth/AuthDisable": ("auth/disable", "kvstore serve --auth-mode"),

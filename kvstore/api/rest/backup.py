@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import quote, quote_from_bytes
@@ -48,10 +48,12 @@ from kvstore.base.limits import (
 )
 from kvstore.base.metrics import Metrics
 from kvstore.base.rate_limit import TokenBucket
+from kvstore.base.shards import Route
 from kvstore.base.shares import Shares
 from kvstore.operations.snapshots import PIN_ID_BYTES
 from kvstore.operations.traits import SCANNED_PER_COST
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
+from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
@@ -70,17 +72,17 @@ TOO_SLOW = f"timed out: less than {PROGRESS_BYTES // MIB} MiB were sent in {SNAP
 _PIN = re.compile(rb"[0-9a-f]{%d}" % (2 * PIN_ID_BYTES))
 
 
-class _Wanted(NamedTuple):
+class Wanted(NamedTuple):
     """The query of a request."""
 
-    start: bytes
-    end: bytes
-    revision: int | None
-    since: int | None
-    pin: bytes | None
+    start: bytes = b""
+    end: bytes = b""
+    revision: int | None = None
+    since: int | None = None
+    pin: bytes | None = None
 
     @classmethod
-    def parse(cls, query: Mapping[str, bytes]) -> _Wanted:
+    def parse(cls, query: Mapping[str, bytes]) -> Wanted:
         """Raises Invalid or TooLarge."""
         start, end, pin = query.get("start", b""), query.get("end", b""), query.get("pin")
         revision, since = (
@@ -104,74 +106,27 @@ class _Wanted(NamedTuple):
         return f"/v1/shards/{shard}/backup?{query}"
 
 
-class BackupEndpoint:
-    def __init__(
-        self,
-        service: DataService,
-        backups: Backups,
-        *,
-        metrics: Metrics,
-        node_name: str,
-        cluster_id: str,
-        dialer: PeerDialer = PLAINTEXT,
-    ) -> None:
+class Pieces:
+    """Encodes an open backup as the frames of a piece."""
+
+    def __init__(self, service: DataService, *, metrics: Metrics, node_name: str, cluster_id: str) -> None:
         self._service = service
-        self._backups = backups
         self._metrics = metrics
         self._node_name = node_name
         self._cluster_id = cluster_id
-        self._stopping = False
-        self._relay = BackupRelay(dialer=dialer)
-        self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
 
-    async def backup(self, request: web.Request) -> web.StreamResponse:
-        shard = shard_of(request)
-        start, end, revision, since, pin = wanted = _Wanted.parse(query_of(request, frozenset(_Wanted._fields)))
-        try:
-            if since is None:
-                source = await self._backups.open(shard, start, end)
-            else:
-                assert revision is not None
-                assert pin is not None
-                source = await self._backups.open_increment(shard, start, end, since=since, revision=revision, pin=pin)
-        except NotFound:
-            routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
-            addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
-            if not addresses:
-                raise
-            keyspace = next(route.keyspace for route in routes if route.id == shard)
-            return await self._relay.relay(request, addresses, shard, wanted, keyspace=keyspace)
-        try:
-            if revision is not None and since is None:
-                await source.rewind(revision, pin)
-            response = web.StreamResponse(headers={"Content-Type": BACKUP})
-            await response.prepare(request)
-            try:
-                async with progress_deadline() as sent:
-                    await self._stream(source, self._header(source, since), response, sent)
-            except (DamagedRecord, SnapshotLost, TimeoutError) as error:
-                reason = str(error) or TOO_SLOW
-                logger.warning("group %d: backup aborted: %s", shard, reason)
-                await response.write(encode_frame(Kind.FAILED, reason.encode()))
-            await response.write_eof()
-        finally:
-            source.close()
-        return response
-
-    async def _stream(
-        self, source: BackupSource, header: PieceHeader, response: web.StreamResponse, sent: Callable[[int], None]
-    ) -> None:
-        await response.write(encode_header(header))
+    async def frames(self, source: BackupSource, since: int | None = None) -> AsyncGenerator[bytes, None]:
+        """Raises DamagedRecord or SnapshotLost."""
+        header = self._header(source, since)
+        yield encode_header(header)
         slices = self._service.slices(header.keyspace_name)
-        loop = asyncio.get_running_loop()
         for leases in source.leases():
             if leases:
-                await response.write(encode_leases(leases))
+                yield encode_leases(leases)
             await slices.next()
         blocks = records = size = 0
         while (chunk := source.chunk(blocks)) is not None:
-            if self._stopping:
-                raise SnapshotLost("the node is stopping")
+            await slices.next()
             blocks += 1
             flat = decode_chunk(chunk).flat
             records += len(flat) // 2
@@ -179,13 +134,11 @@ class BackupEndpoint:
             cost = 1 + len(flat) // 2 // SCANNED_PER_COST + len(chunk) // COST_BYTES
             self._metrics.keyspace_cost[header.keyspace] += cost
             if (attributes := source.attributes(flat[::2])) is not None:
-                await response.write(encode_attributes(attributes))
-            await response.write(encode_frame(Kind.BLOCK, chunk))
-            sent(len(chunk))
-            if delay := self._bucket.reserve(len(chunk), now=loop.time()):
-                await asyncio.sleep(delay)
+                yield encode_attributes(attributes)
             await slices.next()
-        await response.write(encode_end(PieceEnd(blocks, records, size)))
+            yield encode_frame(Kind.BLOCK, chunk)
+            await slices.next()
+        yield encode_end(PieceEnd(blocks, records, size))
 
     def _header(self, source: BackupSource, since: int | None) -> PieceHeader:
         descriptor = source.descriptor
@@ -207,6 +160,72 @@ class BackupEndpoint:
             stamp=source.stamp,
             taken_ms=source.taken_ms,
         )
+
+
+class BackupEndpoint:
+    def __init__(
+        self,
+        service: DataService,
+        backups: Backups,
+        *,
+        metrics: Metrics,
+        node_name: str,
+        cluster_id: str,
+        dialer: PeerDialer = PLAINTEXT,
+    ) -> None:
+        self._service = service
+        self._backups = backups
+        self._pieces = Pieces(service, metrics=metrics, node_name=node_name, cluster_id=cluster_id)
+        self._stopping = False
+        self._relay = BackupRelay(dialer=dialer)
+        self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
+
+    async def backup(self, request: web.Request) -> web.StreamResponse:
+        shard = shard_of(request)
+        start, end, revision, since, pin = wanted = Wanted.parse(query_of(request, frozenset(Wanted._fields)))
+        try:
+            if since is None:
+                source = await self._backups.open(shard, start, end)
+            else:
+                assert revision is not None
+                assert pin is not None
+                source = await self._backups.open_increment(shard, start, end, since=since, revision=revision, pin=pin)
+        except NotFound:
+            routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
+            if (route := next((one for one in routes if one.id == shard and one.replicas), None)) is None:
+                raise
+            authenticator = request.app.get(AUTHENTICATOR)
+            async with self._relay.open(route, wanted, authenticator, caller_of(request).name) as relayed:
+                return await _copy(relayed, request)
+        try:
+            if revision is not None and since is None:
+                await source.rewind(revision, pin)
+            response = web.StreamResponse(headers={"Content-Type": BACKUP})
+            await response.prepare(request)
+            try:
+                async with progress_deadline() as sent:
+                    await self._stream(source, since, response, sent)
+            except (DamagedRecord, SnapshotLost, TimeoutError) as error:
+                reason = str(error) or TOO_SLOW
+                logger.warning("group %d: backup aborted: %s", shard, reason)
+                await response.write(encode_frame(Kind.FAILED, reason.encode()))
+            await response.write_eof()
+        finally:
+            source.close()
+        return response
+
+    async def _stream(
+        self, source: BackupSource, since: int | None, response: web.StreamResponse, sent: Callable[[int], None]
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        async with aclosing(self._pieces.frames(source, since)) as frames:
+            async for frame in frames:
+                if self._stopping and frame[0] == Kind.BLOCK:
+                    raise SnapshotLost("the node is stopping")
+                await response.write(frame)
+                sent(len(frame))
+                if delay := self._bucket.reserve(len(frame), now=loop.time()):
+                    await asyncio.sleep(delay)
 
     async def close(self, _: web.Application) -> None:
         """At shutdown, abort each stream with an error frame at its next block."""
@@ -244,21 +263,17 @@ class BackupRelay:
         self._shares = Shares(STREAMS_MAX)
         self._turn = 0
 
-    async def relay(
-        self,
-        request: web.Request,
-        addresses: Sequence[str],
-        shard: int,
-        wanted: _Wanted,
-        *,
-        keyspace: int = 0,
-    ) -> web.StreamResponse:
-        """From the first address that serves it. Raises Compacted, Overloaded or Unavailable."""
+    @asynccontextmanager
+    async def open(
+        self, route: Route, wanted: Wanted, authenticator: Authenticator | None, caller: str
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """The response of the first replica that serves it. Raises Compacted, Overloaded or Unavailable."""
+        shard, keyspace, path = route.id, route.keyspace, wanted.path(route.id)
+        addresses = [address for _, address, _ in route.replicas]
         if not self._shares.allows(keyspace):
             raise ShareExceeded("this node is already forwarding as many backups of the keyspace as it can")
-        path = wanted.path(shard)
         self._turn += 1  # a retry starts at another replica
-        first = self._turn % len(addresses)
+        first = self._turn % max(1, len(addresses))
         problems = []
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         connector = aiohttp.TCPConnector(socket_factory=self._dialer.make_socket)
@@ -269,7 +284,7 @@ class BackupRelay:
                 for address in (*addresses[first:], *addresses[:first]):
                     if session.closed:
                         raise Unavailable("the node is stopping")
-                    session.headers.update(_caller_headers(request, path))
+                    session.headers.update(_caller_headers(authenticator, caller, path))
                     try:
                         source = await session.get(
                             self._dialer.url(address, path), ssl=self._dialer.ssl, allow_redirects=False
@@ -279,7 +294,8 @@ class BackupRelay:
                         continue
                     async with source:
                         if source.status == 200:
-                            return await _copy(source, request)
+                            yield source
+                            return
                         if source.status == HTTPStatus.GONE:
                             raise Compacted("the snapshot is no longer pinned")
                         problems.append(f"{address}: HTTP {source.status}")
@@ -293,12 +309,11 @@ class BackupRelay:
             await session.close()
 
 
-def _caller_headers(request: web.Request, path: str) -> dict[str, str]:
+def _caller_headers(authenticator: Authenticator | None, name: str, path: str) -> dict[str, str]:
     """Name the caller under this node's signature. Its own credentials are never passed on."""
-    if AUTHENTICATOR not in request.app:
+    if authenticator is None:
         return {}
-    name = caller_of(request).name
-    signature = request.app[AUTHENTICATOR].peer_signature(path.partition("?")[0], name)
+    signature = authenticator.peer_signature(path.partition("?")[0], name)
     return {SIGNATURE_HEADER: signature, PRINCIPAL_HEADER: quote(name)}
 
 

@@ -1,0 +1,198 @@
+"""Maintenance/Snapshot: a backup of the keyspace's only shard, which a child process turns into an etcd database.
+
+The backup comes from one read transaction of any replica, so writes, compactions and elections do not affect it.
+
+Invariant: the hash that completes a file is sent only after the whole database, and while the caller has access.
+Invariant: the replica is read to the end before the first response, so a slow client never holds its transaction.
+Invariant: the child, and with it the temporary file, ends with the call, or else when the node's socket closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.rpc import Call, Method, RpcError, Status, Stream
+from kvstore.api.rest.backup import TOO_SLOW, BackupRelay, Pieces, Wanted, progress_deadline
+from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound
+from kvstore.base.limits import KIB
+from kvstore.base.metrics import Metrics
+from kvstore.base.shards import Route
+from kvstore.base.shares import Shares
+from kvstore.etcd_snapshot import from_backup
+from kvstore.etcd_snapshot.pages import HASH_BYTES
+from kvstore.service.authenticator import Authenticator
+from kvstore.service.availability import Availability
+from kvstore.service.protocol import Backups
+from kvstore.storage.disk_watch import free_bytes_wanted
+from kvstore.storage.errors import SnapshotLost
+from kvstore.system.child_process import environment
+
+logger = logging.getLogger(__name__)
+
+PATH = "/etcdserverpb.Maintenance/Snapshot"
+RUNNING_MAX = 4  # so one keyspace can have two
+BLOB_BYTES = 128 * KIB
+SOCKET_BYTES = 1_024 * KIB
+
+_NO_SPACE = errors.EtcdError(
+    Status.RESOURCE_EXHAUSTED, "kvstore: this node has too little disk space to sort the snapshot; use another node"
+)
+
+
+def _failed(reason: object) -> RpcError:
+    return RpcError(Status.UNAVAILABLE, f"kvstore: the snapshot failed: {reason}")
+
+
+class Snapshots:
+    """One per node."""
+
+    def __init__(
+        self,
+        *,
+        backups: Backups,
+        pieces: Pieces,
+        relay: BackupRelay,
+        availability: Availability,
+        authenticator: Authenticator,
+        metrics: Metrics,
+        folder: Path,
+    ) -> None:
+        """`folder` is for temporary files."""
+        self._backups = backups
+        self._pieces = pieces
+        self._relay = relay
+        self._availability = availability
+        self._authenticator = authenticator
+        self._metrics = metrics
+        self._folder = folder
+        self._running = Shares(RUNNING_MAX)
+
+    def methods(self) -> list[Method]:
+        return [Method(PATH, ("maintenance/snapshot",), pb.SnapshotRequest, streaming=self._snapshot)]
+
+    async def _snapshot(self, call: Call, stream: Stream) -> None:
+        await stream.receive()  # it has no fields, and the gateway allows an empty body
+        if (route := self._availability.route(self._availability.keyspaces.numbers().get(call.keyspace, 0))) is None:
+            raise errors.NO_LEADER()
+        self._authorize(call, route)
+        if not self._running.allows(route.keyspace):
+            call.shed()
+            raise errors.TOO_MANY_REQUESTS()
+        self._running.add(route.keyspace, 1)
+        outcome = Status.CANCELLED
+        try:
+            await self._run(call, route, stream)
+            outcome = Status.OK
+        except (KVError, RpcError) as error:
+            outcome = errors.rpc_error(error).status
+            raise
+        finally:
+            self._running.add(route.keyspace, -1)
+            audit, fields = self._authenticator.audit, {"action": PATH, "keyspace": call.keyspace}
+            if self._authenticator.enabled or audit.path is not None:
+                caller = call.caller
+                audit.record("backup", principal=caller.name, address=caller.address, outcome=outcome.name, **fields)
+
+    def _authorize(self, call: Call, route: Route) -> None:
+        try:
+            if not call.service.may_back_up(route.id):
+                raise Forbidden("a snapshot requires read access to the whole keyspace")
+        except KVError as error:
+            self._authenticator.denied(call.caller, PATH, error)
+            raise
+
+    async def _run(self, call: Call, route: Route, stream: Stream) -> None:
+        try:
+            async with _converter(self._folder) as (reader, writer), progress_deadline() as moved:
+                async with aclosing(self._backup(call, route)) as backup:
+                    async for data in backup:
+                        writer.write(data)
+                        await writer.drain()
+                        moved(len(data))
+                writer.write_eof()
+                revision, remaining = from_backup.SUMMARY.unpack(await reader.readexactly(from_backup.SUMMARY.size))
+                header, slices = call.header(revision), call.slices()
+                while True:
+                    last = not remaining  # as in etcd, the hash has its own message, and is not counted
+                    blob = await reader.readexactly(HASH_BYTES if last else min(remaining, BLOB_BYTES))
+                    remaining -= 0 if last else len(blob)
+                    await stream.drain()
+                    await slices.next()
+                    self._authorize(call, route)
+                    stream.send(pb.SnapshotResponse(header=header, remaining_bytes=remaining, blob=blob))
+                    self._metrics.etcd_snapshot_bytes += len(blob)
+                    moved(len(blob))
+                    if last:
+                        return
+        except TimeoutError:
+            raise _failed(TOO_SLOW) from None
+        except (DamagedRecord, SnapshotLost, OSError) as error:
+            logger.warning("group %d: etcd snapshot aborted: %s", route.id, error)
+            raise _failed("see the node's log") from None
+
+    async def _backup(self, call: Call, route: Route) -> AsyncGenerator[bytes, None]:
+        """The bytes of a piece, from this node's replica or else from another's."""
+        try:
+            source = await self._backups.open(route.id, b"", b"")
+        except NotFound:
+            pass
+        else:
+            try:
+                async with aclosing(self._pieces.frames(source)) as frames:
+                    async for frame in frames:
+                        yield frame
+                return
+            finally:
+                source.close()
+        slices = call.slices()
+        try:
+            async with self._relay.open(route, Wanted(), self._authenticator, call.caller.name) as response:
+                async for data in response.content.iter_any():
+                    yield data
+                    await slices.next()
+        except (aiohttp.ClientError, OSError):
+            raise _failed("the connection to the replica was lost") from None
+
+
+@asynccontextmanager
+async def _converter(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Run `from_backup`. Raises RpcError if it ends early, and OSError if it cannot start."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        for end in (ours, theirs):
+            with suppress(OSError):
+                end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
+        # Unlike the event loop's own subprocesses, this does not copy the node's page tables.
+        child = subprocess.Popen(  # noqa: ASYNC220
+            [sys.executable, "-P", "-m", from_backup.__name__, str(folder), str(free_bytes_wanted(folder))],
+            stdin=theirs,
+            stdout=theirs,
+            env=environment(os.environ) | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            process_group=0,  # a terminal's signals are for the node
+        )
+        try:
+            theirs.close()
+            reader, writer = await asyncio.open_unix_connection(sock=ours.dup(), limit=BLOB_BYTES)
+            try:
+                yield reader, writer
+            except (ConnectionError, asyncio.IncompleteReadError):
+                if (status := await asyncio.to_thread(child.wait)) == from_backup.EXIT_NO_SPACE:
+                    raise _NO_SPACE() from None
+                raise OSError(f"the converter ended with status {status}") from None
+            finally:
+                writer.transport.abort()
+        finally:
+            child.kill()
+            await asyncio.shield(asyncio.to_thread(child.wait))

@@ -1,0 +1,162 @@
+"""Converts the backup piece of a whole keyspace into an etcd snapshot. A node runs this as a child process, so that
+sorting and hashing do not compete for its interpreter:
+
+    python -m kvstore.etcd_snapshot.from_backup FOLDER KEEP_FREE_BYTES
+
+It reads the piece from standard input. It writes SUMMARY, the database and its SHA-256 to standard output.
+
+Invariant: nothing is written until the whole piece has passed its checks.
+Invariant: the database is compacted at its current revision, because it has no history.
+Invariant: a key that would expire here also expires in etcd.
+"""
+
+from __future__ import annotations
+
+import errno
+import gc
+import hashlib
+import os
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from kvstore.backup.frames import BackupDamaged, FrameReader
+from kvstore.backup.piece import PieceCheck
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
+from kvstore.base.shards import keyspace_range
+from kvstore.etcd_snapshot import pages
+from kvstore.etcd_snapshot.sorter import Sorter, Spool
+from kvstore.etcd_snapshot.writer import Bucket, Database, Pair
+from kvstore.storage.keys import DATA
+from kvstore.storage.records import split_data
+
+SUMMARY = struct.Struct(">QQ")  # the revision, and the size of the database
+EXIT_NO_SPACE = 3
+BUFFER_BYTES = 256 * KIB
+NICENESS = 3  # half the share of the node; more would stall a snapshot on a busy machine
+TTL_LEASES = 0x7474 << 48  # plus the seconds: the id of the lease that replaces a native TTL
+
+_EMPTY_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
+_KEY_START = len(DATA) + KEYSPACE_PREFIX_BYTES
+# Varints, 14 bits at a time: the last bits of a number, and those that others follow.
+_LAST = [bytes((n,) if n < 0x80 else (n & 0x7F | 0x80, n >> 7)) for n in range(1 << 14)]
+_CONTINUED = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]
+
+
+def _varint(number: int) -> bytes:
+    return _LAST[number] if number < 0x4000 else _CONTINUED[number & 0x3FFF] + _varint(number >> 14)
+
+
+def _signed(number: int) -> bytes:
+    return _varint(number % (1 << 64))
+
+
+class Converter:
+    """The methods raise BackupDamaged or OSError."""
+
+    def __init__(self, spool: Spool) -> None:
+        self._keys, self._leases = Sorter(spool), Sorter(spool)
+        self._lease_ids: set[int] = set()
+        self._ttl_leases: dict[int, int] = {}  # by seconds
+        self._count = 0  # of keys
+        self._newest = 1  # their highest revision, or that of an empty etcd
+        self.revision = 0
+
+    def convert(self, piece: Iterable[bytes]) -> Database:
+        reader, check = FrameReader(), PieceCheck()
+        for data in piece:
+            for frame in reader.feed(data):
+                if pairs := check.accept(frame):
+                    self._add_keys(pairs, check.ttls_ms, check.leases)
+                while check.grants:
+                    grant = check.grants.pop()
+                    self._add_lease(grant.id, -(-grant.ttl_ms // 1_000))
+        reader.finish()
+        if (header := check.header) is None or check.end is None:
+            raise BackupDamaged("it is truncated")
+        if header.since is not None or (header.start, header.end) != keyspace_range(header.keyspace):
+            raise BackupDamaged("it is not a whole keyspace")
+        if self._newest > header.revision:
+            raise BackupDamaged(f"it is of revision {header.revision}, but has a key of revision {self._newest}")
+        self.revision = header.revision
+        return self._database()
+
+    def _add_keys(self, pairs: list[Pair], ttls_ms: list[int], leases: list[int]) -> None:
+        add, revision, count, newest = self._keys.add, pages.REVISION.pack, self._count, self._newest
+        for (stored, record), ttl_ms, lease in zip(pairs, ttls_ms, leases, strict=True):
+            key = stored[_KEY_START:]
+            mod, create, version, value = split_data(record)
+            # etcd's KeyValue message. As there, an empty value and a lease of 0 are omitted.
+            fields = [b"\x0a", _varint(len(key)), key, b"\x10", _varint(create), b"\x18", _varint(mod)]
+            fields += b"\x20", _varint(version)
+            if value:
+                fields += b"\x2a", _varint(len(value)), value
+            if lease or ttl_ms:
+                fields += b"\x30", _signed(self._lease_of(lease, ttl_ms))
+            add(revision(mod, b"_", count), b"".join(fields))  # the sub-revision only has to be distinct
+            count += 1
+            if mod > newest:
+                newest = mod
+        self._count, self._newest = count, newest
+
+    def _lease_of(self, lease: int, ttl_ms: int) -> int:
+        if lease:
+            if lease not in self._lease_ids:  # it has ended, and its keys are being deleted
+                self._add_lease(lease, 1)
+            return lease
+        if (seconds := -(-ttl_ms // 1_000)) not in self._ttl_leases:
+            lease = TTL_LEASES + seconds
+            while lease in self._lease_ids:
+                lease += 1
+            self._add_lease(lease, seconds)
+            self._ttl_leases[seconds] = lease
+        return self._ttl_leases[seconds]
+
+    def _add_lease(self, lease: int, seconds: int) -> None:
+        self._lease_ids.add(lease)
+        self._leases.add(pages.LEASE_ID.pack(lease), b"\x08" + _signed(lease) + b"\x10" + _varint(seconds))
+
+    def _database(self) -> Database:
+        current = pages.REVISION.pack(self.revision, b"_", 0)
+        if self._newest < self.revision:
+            # etcdutl takes the revision from the last entry. No watch can match this one, since its key is empty.
+            self._keys.add(current + pages.TOMBSTONE, b"")
+        compactions = (pages.SCHEDULED_COMPACTION, pages.FINISHED_COMPACTION) if self.revision > 1 else ()
+        buckets = {name: Bucket.of({}) for name in _EMPTY_BUCKETS}
+        buckets[pages.META_BUCKET] = Bucket.of(dict.fromkeys(compactions, current))
+        buckets[pages.KEY_BUCKET], buckets[pages.LEASE_BUCKET] = self._keys.finish(), self._leases.finish()
+        return Database(buckets)
+
+
+def with_hash(database: Database) -> Iterator[bytes]:
+    digest = hashlib.sha256()
+    for piece in database.pieces():
+        digest.update(piece)
+        yield piece
+    yield digest.digest()
+
+
+def main(folder: str, keep_free: str) -> int:
+    os.nice(NICENESS)
+    gc.disable()  # there are millions of tuples, and no cycles
+    try:
+        with closing(Spool(Path(folder), int(keep_free))) as spool, open(1, "wb", BUFFER_BYTES) as output:
+            converter = Converter(spool)
+            database = converter.convert(iter(partial(os.read, 0, BUFFER_BYTES), b""))
+            output.write(SUMMARY.pack(converter.revision, database.size))
+            output.writelines(with_hash(database))
+    except ConnectionError:  # the node has gone
+        return 1
+    except (BackupDamaged, OSError) as error:
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return EXIT_NO_SPACE
+        print(f"cannot convert a backup to an etcd snapshot: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
