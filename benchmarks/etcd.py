@@ -1,4 +1,4 @@
-"""A three-member etcd cluster, and requests for either store's etcd API."""
+"""An etcd cluster, and requests for either store's etcd API."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ def is_current(found: str | None) -> bool:
 
 
 class Etcd:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, members: int = 3) -> None:
         self._folder = folder
-        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-        self._peers = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
+        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(members)]
+        self._peers = [f"http://127.0.0.1:{free_port()}" for _ in range(members)]
         self.members: dict[int, asyncio.subprocess.Process] = {}
 
     @property
@@ -69,7 +69,7 @@ class Etcd:
 
     async def __aenter__(self) -> Self:
         try:
-            for number in range(3):
+            for number in range(len(self.addresses)):
                 await self.start(number)
             await leader_of(self.addresses)
         except BaseException:

@@ -17,6 +17,7 @@ from benchmarks.subjects import (
     idle,
     limits,
     overload,
+    snapshots,
     throughput,
     transactions,
     watches,
@@ -49,5 +50,6 @@ SUBJECTS = {
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
     "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
+    "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }
