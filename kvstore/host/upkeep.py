@@ -1,4 +1,4 @@
-"""Schedules the periodic work of shards: activation, history compaction, and loading and expiring timers.
+"""Schedules the periodic work of shards: activation, history compaction, large deletes, and timers.
 
 A shard is visited after it applied an entry or changed its role, and at its next deadline. Proposing a step wakes a
 hibernating group.
@@ -132,10 +132,17 @@ class Upkeep:
 
     def _visit(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         countdown, leases = replica.countdown, replica.lease_clock
+        if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
+            self._is_due(replica, now_ms + 1, now_ms)
+            if replica.committed:
+                self._environment.work.behind[replica.group] = None
+                self._mark(replica)
         if _may_propose(replica):
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
             self._compact(replica, state, now_ms)
+            if state.deletion is not None:
+                replica.maintainer.continue_delete(state)
             if state.timers.elapsed:
                 countdown.refresh()
                 self._expire(replica, state, now_ms)
@@ -175,7 +182,7 @@ class Upkeep:
             return
         keep_ms = None
         if self._environment.disk_full or any(map(state.descriptor.replica_on, self._full_peers)):
-            if history.size > FULL_DISK.keep_bytes:
+            if max(history.size, state.deletion.size if state.deletion else 0) > FULL_DISK.keep_bytes:
                 replica.maintainer.stage(state, FULL_DISK)
                 return
             keep_ms = min(settings.history_ms, FULL_DISK_HISTORY_MS)
@@ -186,6 +193,8 @@ class Upkeep:
 
     def _expire(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         queue, maintainer = replica.countdown.queue, replica.maintainer
+        if state.deletion is not None:
+            return
         if maintainer.pending(Expire) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
             due = queue.take(now_ms, EXPIRE_KEYS_MAX)
             step = Expire(state.timers.plane, [(key, serial) for _, key, serial in due])
@@ -202,6 +211,8 @@ class Upkeep:
 
     def _expire_leases(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         leases, maintainer = replica.lease_clock, replica.maintainer
+        if state.deletion is not None:
+            return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
             taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
             for grace_ms, timers in by_grace.items():

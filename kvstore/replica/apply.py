@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KIB, SLICE_SECONDS
+from kvstore.base.limits import KIB, MEMTABLE_BYTES_MAX, SLICE_SECONDS
 from kvstore.operations import Failure, Result
 from kvstore.replica import read_path
 from kvstore.replica.membership import changed_descriptor, decode_context
@@ -22,6 +22,7 @@ from kvstore.replica.requests import RELEASED, WriteRequest
 from kvstore.replica.splits import PendingChild, apply_split
 from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import AdminCommand, DecodedWrite, Split, decode_entry
+from kvstore.state.deletion import DELETING
 from kvstore.state.exactly_once import SESSION_EXPIRED
 from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Results
@@ -58,6 +59,8 @@ class Applier:
                 large = len(committed[0].data) > LARGE_ENTRY_BYTES
                 if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
                     environment.work.behind[replica.group] = None
+                    break
+                if replica.state is not None and replica.state.deletion is not None and _awaits_flush(replica):
                     break
                 began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, committed[0]):
@@ -128,7 +131,7 @@ class Applier:
         writes: list[DecodedWrite],
         own: ProposedEntry | None,
     ) -> None:
-        environment, releases = replica.environment, state.locks.releases
+        environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
         try:
             answers = state.apply_entry(entry.index, entry.term, stamp, writes)
         except BaseException:
@@ -150,6 +153,11 @@ class Applier:
         if own is not None:
             _account(replica, state, own)
             _answer(replica, state, own.requests, answers, releases)
+            if state.deletion is not None and replica.is_leader:
+                replica.maintainer.continue_delete(state)
+        if deletion is not None and state.revision >= deletion.revision:
+            replica.lock_waits.answer_deleters(state)
+            environment.flush_wanted = True  # until then, every scan of the range has to skip its tombstones
 
     def _apply_conf_change(self, replica: Replica, entry: Entry) -> None:
         state = replica.state
@@ -165,6 +173,15 @@ class Applier:
         replica.learn_membership()
         replica.raw.store_commit()
         logger.info("group %d: configuration changed at index %d: %s", replica.group, entry.index, conf_state)
+
+
+def _awaits_flush(replica: Replica) -> bool:
+    """A large delete's small entries would fill the memory of a follower with a slower disk than the leader's."""
+    environment = replica.environment
+    if environment.state_store.table_bytes <= MEMTABLE_BYTES_MAX:
+        return False
+    environment.work.upkeep_wanted[replica.group] = None  # host/upkeep.py resumes it
+    return True
 
 
 def _account(replica: Replica, state: ShardState, own: ProposedEntry) -> None:
@@ -201,7 +218,10 @@ def _answer(
         elif stale and stale == len(results):
             request.answer(replica.refuse_route(request.frame_id, request.write.operations))
         elif locks.parts or locks.releases != releases:
-            replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
+            if DELETING in results:
+                replica.lock_waits.await_delete(request)
+            else:
+                replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
         else:
             request.answer(Results(request.frame_id, stamp, results))
         request.write = RELEASED

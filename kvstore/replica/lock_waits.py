@@ -5,11 +5,13 @@ the state machine checks the locks again.
 
 Invariant: a Prepare waits only for younger attempts (wait-die), and other waiters hold no locks, so none deadlock.
 Invariant: a new Prepare does not overtake a waiting plain operation or an older Prepare, so neither starves.
+Invariant: the caller of a large delete gets its result or an unknown outcome, never a definite refusal.
 Source: Rosenkrantz, Stearns, Lewis, "System Level Concurrency Control for Distributed Database Systems", 1978.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -22,9 +24,13 @@ from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, ReadRequest, WriteRequest
-from kvstore.state.command import DecodedWrite
+from kvstore.state.command import DecodedWrite, Write
+from kvstore.state.deletion import LOCK_ID
 from kvstore.state.locks import LOCKED, AccessSet, Locks, wanted_by
+from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Refused, Results
+
+DELETERS_MAX = 4  # one caller's attempts; it no longer waits for the earlier ones
 
 _Rank = tuple[int, bytes]
 _PLAIN: _Rank = (-1, b"")  # before every attempt
@@ -50,12 +56,13 @@ class _Waiter:
 
 
 class LockWaits:
-    __slots__ = ("_bytes", "_environment", "_proposals", "_releases", "waiters")
+    __slots__ = ("_bytes", "_deleters", "_environment", "_proposals", "_releases", "waiters")
 
     def __init__(self, proposals: Proposals, environment: Environment) -> None:
         self._proposals = proposals
         self._environment = environment
         self.waiters: list[_Waiter] = []
+        self._deleters: deque[tuple[WriteRequest, Write, list[int]]] = deque()  # with the operations' seqs
         self._bytes = 0
         self._releases = -1  # `Locks.releases` at the last wake
 
@@ -71,6 +78,21 @@ class LockWaits:
         until_ms = now_ms + min(limit_ms, (request.deadline_ms - now_ms) // 2)
         self._hold(_Waiter(request, answer, request.write if isinstance(request, WriteRequest) else None, until_ms))
 
+    def await_delete(self, request: WriteRequest) -> None:
+        """Hold a request that began a large delete, or repeats it, until that or the request's deadline ends."""
+        self._deleters.append((request, request.write.write, [one.seq for one in request.write.operations]))
+        if len(self._deleters) > DELETERS_MAX:
+            self._deleters.popleft()[0].expire()
+
+    def answer_deleters(self, state: ShardState) -> None:
+        """If some operations of a frame have no result, its caller repeats it in the same session."""
+        while self._deleters:
+            request, write, seqs = self._deleters.popleft()
+            if (results := state.known_answers(write, seqs)) is None:
+                request.expire()
+            else:
+                request.answer(Results(request.frame_id, state.stamp, results))
+
     def overtakes(self, operations: Sequence[Mutation]) -> bool:
         """Whether the frame has only Prepares, and one wants a lock that a waiter should get first."""
         prepares = [one for one in operations if isinstance(one, Prepare)]
@@ -84,7 +106,7 @@ class LockWaits:
 
     def wake(self, locks: Locks, read: Callable[[ReadRequest], Answer]) -> None:
         """Resume the waiters that nothing blocks any more. Call after each entry."""
-        if locks.releases == self._releases:
+        if locks.releases == self._releases or LOCK_ID in locks.parts:  # a large delete holds the only locks
             return
         self._releases = locks.releases
         for waiter in sorted(self._take(), key=lambda one: one.rank):
@@ -107,6 +129,8 @@ class LockWaits:
             self._keep(waiter)
 
     def end_all(self) -> None:
+        while self._deleters:
+            self._deleters.popleft()[0].expire()
         for waiter in self._take():
             self._keep(waiter, may_wait=False)
 

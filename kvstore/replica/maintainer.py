@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from kvstore.base.limits import MIB
+from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MEMTABLE_BYTES_MAX, MIB
 from kvstore.base.versions import Feature
 from kvstore.replica.backlog import FINISHING
 from kvstore.replica.environment import Environment
@@ -18,11 +18,13 @@ from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure, Expire, ExpireLeases, Step
+from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure, DeleteMore, Expire, ExpireLeases, Step
 from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
 FULL_DISK = Compact(FULL_DISK_HISTORY_MS, MIB)
+DELETES_PENDING_MAX = 2  # one is applied while the other commits; more would delay other shards' requests
+DELETE_MEMTABLE_BYTES_MAX = MEMTABLE_BYTES_MAX * 3 // 4  # below the size at which any write is refused
 
 
 class Maintainer:
@@ -55,13 +57,19 @@ class Maintainer:
             deadline_ms=0,  # not enforced
             write=DecodedWrite(command, []),
             operations=timers,
-            cost=timers,
+            cost=ENTRY_OPERATIONS_MAX if kind is DeleteMore else timers,  # which gives it an entry of its own
             lane=FINISHING,
             bytes=len(command.operations) + 64,
             arrived_ms=self._environment.clock.boot_ms(),
         )
         self._pending.append(kind)
         self._proposals.add(request)
+
+    def continue_delete(self, state: ShardState) -> None:
+        """Stage the next steps of the shard's large delete, unless they have to wait for a flush."""
+        if self._environment.state_store.table_bytes <= DELETE_MEMTABLE_BYTES_MAX:
+            for _ in range(DELETES_PENDING_MAX - self.pending(DeleteMore)):
+                self.stage(state, DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard or update its settings, if needed. Return whether that staged a step."""

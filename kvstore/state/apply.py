@@ -55,6 +55,7 @@ from kvstore.operations.two_phase import Prepare
 from kvstore.state import change_limits
 from kvstore.state.change_log import ChangeLog, EtcdChangeLog, lease_note, ttl_note
 from kvstore.state.data import ShardData
+from kvstore.state.deletion import Deletion
 from kvstore.state.history import Settings
 from kvstore.state.lease_records import Lease
 from kvstore.state.leases import Leases
@@ -86,6 +87,7 @@ class Executor:
         "_undo",
         "budget",
         "changes",
+        "deletion",
         "descriptor",
         "end",
         "expired",
@@ -127,6 +129,7 @@ class Executor:
         self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
         self.settings: Settings | None = None
         self.rules = 0  # see maintenance.RULES_0_4
+        self.deletion: Deletion | None = None  # the large delete in progress
         self.follow(descriptor)
 
     @property
@@ -392,6 +395,17 @@ class Executor:
         self._time(key, 0)
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
+
+    def remove_all(self, pairs: Sequence[tuple[bytes, Record]]) -> None:
+        """`remove` for each pair, but faster in a shard without TTLs and leased keys."""
+        log, revision, delete = self.log, self.revision + 1, self.store.delete
+        if log is None or self.timers.elapsed or self.leases.has_keys:
+            for key, old in pairs:
+                self.remove(key, old)
+            return
+        self._undo.extend((key, delete(key)) for key, _ in pairs)
+        log.changes += [Change(key[KEYSPACE_PREFIX_BYTES:], revision, None, old) for key, old in pairs]
+        log.previous_bytes += sum([len(old.value) for _, old in pairs])
 
     def _incr(self, operation: Incr) -> Result:
         if self.budget <= 0:

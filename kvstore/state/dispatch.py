@@ -27,6 +27,7 @@ from kvstore.state.etcd_import import execute_import
 from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
 from kvstore.state.history import LARGE_BYTES
 from kvstore.state.history_reads import compacted
+from kvstore.state.large_delete import holds_write
 from kvstore.state.locks import LOCKED, wanted_by
 from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.nested import execute_nested
@@ -40,10 +41,14 @@ _COMMON = frozenset((Put, Delete, Cas, Batch))  # these skip the isinstance chec
 
 
 def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operation: Mutation) -> Result:
+    """The caller passes an operation whose result is `nested.SPREAD` on to `large_delete.begin`."""
     if not executor.covers(operation):
         return STALE_ROUTE
-    if executor.locks.parts and executor.locks.blocks(footprint(operation)):
-        return LOCKED
+    if executor.locks.parts:
+        if executor.locks.blocks(footprint(operation)):
+            return LOCKED
+        if executor.deletion is not None and (held := holds_write(executor, executor.deletion, operation)):
+            return held
     if (log := executor.log) is not None:
         if log.previous_bytes > log.full_bytes and _waits_for_room(executor, operation):
             return ANSWERS_TOO_LARGE

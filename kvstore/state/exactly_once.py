@@ -14,9 +14,12 @@ import msgspec
 from kvstore.base.errors import Code
 from kvstore.operations import (
     Failure,
+    Mutation,
     Put,
     Result,
 )
+from kvstore.operations.etcd import NestedTxn
+from kvstore.state import large_delete
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.command import (
     DecodedWrite,
@@ -24,7 +27,9 @@ from kvstore.state.command import (
     OwnedWrite,
     Write,
 )
+from kvstore.state.deletion import DELETING
 from kvstore.state.dispatch import dispatch
+from kvstore.state.nested import SPREAD
 from kvstore.state.recorder import Recorder
 from kvstore.state.session import Answer, Session
 from kvstore.state.sessions import Sessions
@@ -104,6 +109,8 @@ class ExactlyOnce:
                     result = STALE_ROUTE
             else:
                 result = dispatch(executor, sessions, self._recorder, operation)
+                if type(result) is Failure:
+                    result = self.after_failure(write, operation, result)
                 log = executor.log  # a compaction replaces it
                 if type(result) is not Failure:
                     answers[seq] = Answer(issued_at, result)
@@ -114,6 +121,13 @@ class ExactlyOnce:
         if added:
             sessions.keep(write.session, session, issued_at=issued_at, added=added)
         return results
+
+    def after_failure(self, write: Write, operation: Mutation, failure: Failure) -> Result:
+        """Begin a large delete if `dispatch` asks for one, and never tell its caller that nothing happened."""
+        if failure is SPREAD:
+            assert isinstance(operation, NestedTxn)
+            return large_delete.begin(self._executor, self._recorder.history_or_empty(), operation, write)
+        return DELETING if large_delete.is_retry(self._executor.deletion, write, operation.seq) else failure
 
     def _refuse_all(self, session: Session, decoded: DecodedWrite, refusal: Failure) -> list[Result]:
         return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]

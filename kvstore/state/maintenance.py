@@ -52,4 +52,8 @@ class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, forbid_
     grace_ms: int = 0  # extends them instead, unless they have used up their grace periods
 
 
-Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases
+class DeleteMore(msgspec.Struct, array_like=True, tag=21, frozen=True, forbid_unknown_fields=True):
+    """Continues the large delete in progress, if there is one (large_delete.py)."""
+
+
+Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore

@@ -1,14 +1,19 @@
 """Evaluates a NestedTxn into the intents of conditional.py, whose invariants hold here too.
 
 Invariant: the changes of an accepted transaction fit in one history block, so it never causes history to be dropped.
+           Only the ranges that a SpreadEvaluation leaves to large_delete.py are exempt.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
-from kvstore.base.limits import TXN_VISITED_KEYS_MAX
+from kvstore.base.errors import Code
+from kvstore.base.limits import MIB, TXN_VISITED_KEYS_MAX
+from kvstore.base.position import Position
 from kvstore.operations import Compare, Failure, Found, LeasedPut, Put
+from kvstore.operations.clipping import contains
 from kvstore.operations.etcd import (
     Changed,
     CompareRange,
@@ -21,36 +26,62 @@ from kvstore.operations.etcd import (
     Update,
 )
 from kvstore.operations.etcd_selection import select
+from kvstore.operations.leases import AttachKey
+from kvstore.operations.traits import Access, footprint
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.change_limits import CHANGES_TOO_LARGE
 from kvstore.state.change_log import CHANGE_BYTES, REVISION_BYTES_MAX
 from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies
+from kvstore.state.deletion import Sweep
 from kvstore.state.etcd_refusals import MISSING_KEY, TOO_MANY_RANGES, unreadable
 from kvstore.state.history import History
 from kvstore.state.locks import Intent
+from kvstore.state.maintenance import RULES_0_4
 
 # These numbers decide the results of apply, so they cannot change without a new log format.
 _RESULT_BYTES: Final = 48  # an encoded KeyValue without its key and value, or a step's result without its keys
 _REMOVAL_COST: Final = 300  # of the entry's budget per key, so that the largest Remove uses all of it
 _SEARCHED_MAX: Final = 128 * TXN_VISITED_KEYS_MAX  # every range searches the transaction's earlier changes
+SPREAD_KEYS = 5_000  # a transaction whose ranges delete more, without returning them, is spread over several entries
+SPREAD_BYTES = 8 * MIB
+SPREAD_OPERATIONS_MAX = 256  # in the branches that run; each range is compared with all the others
+
+SPREAD: Final = Failure(int(Code.TOO_LARGE), "The transaction deletes too much for one step.")
+"""Never sent: `large_delete.begin` takes over."""
 
 _Path = tuple[bool, "list[Range | Update | Remove | _Path]"]
 """Whether a transaction's conditions hold, and the branch that runs."""
 
 
-def execute_nested(executor: Executor, history: History, txn: NestedTxn) -> NestedDone | Failure:
-    """Run a transaction that meets no lock."""
-    result, intents = NestedEvaluation(executor, history, txn).evaluate()
+def execute_nested(
+    executor: Executor, history: History, txn: NestedTxn, *, may_spread: bool = True
+) -> NestedDone | Failure:
+    """Run a transaction that meets no lock, or return SPREAD."""
+    budget, may_spread = executor.budget, may_spread and executor.rules >= RULES_0_4
+    result, intents = NestedEvaluation(executor, history, txn, may_spread=may_spread).evaluate()
+    if result is SPREAD:
+        executor.budget = budget  # for the next evaluation
     apply_intents(executor, intents)
     return result
 
 
-class NestedEvaluation(Evaluation):
-    __slots__ = ("_change_bytes", "_history", "_leases", "_searched", "_txn", "_unreadable")
+def _operations(path: _Path) -> list[Range | Update | Remove]:
+    return [one for step in path[1] for one in (_operations(step) if isinstance(step, tuple) else [step])]
 
-    def __init__(self, executor: Executor, history: History, txn: NestedTxn) -> None:
+
+def _may_be_swept(remove: Remove) -> bool:
+    return not remove.previous and remove.end != remove.start + b"\0"
+
+
+class NestedEvaluation(Evaluation):
+    __slots__ = ("_change_bytes", "_history", "_leases", "_path", "_searched", "_spread_room", "_txn", "_unreadable")
+
+    _path: _Path
+
+    def __init__(self, executor: Executor, history: History, txn: NestedTxn, *, may_spread: bool = False) -> None:
         super().__init__(executor, executor.revision + 1)
         self._history = history
+        self._spread_room = (SPREAD_KEYS, SPREAD_BYTES) if may_spread else None
         self._txn = txn
         self._leases: dict[bytes, int] = {}  # of the keys updated so far
         self._change_bytes = self._searched = 0
@@ -60,7 +91,8 @@ class NestedEvaluation(Evaluation):
         if self._budget <= 0:
             return ANSWERS_TOO_LARGE, []
         try:
-            done = self._follow(self._choose(self._txn))
+            self._path = self._choose(self._txn)
+            done = self._follow(self._path)
         except Rejected as rejected:
             return rejected.failure, []
         if self._change_bytes > REVISION_BYTES_MAX:
@@ -124,7 +156,9 @@ class NestedEvaluation(Evaluation):
         return MISSING_KEY
 
     def _remove(self, remove: Remove) -> Changed:
-        pairs = self._pairs(remove.start, remove.end)
+        return self._remove_pairs(remove, self._pairs(remove.start, remove.end, spreads=_may_be_swept(remove)))
+
+    def _remove_pairs(self, remove: Remove, pairs: list[tuple[bytes, Found]]) -> Changed:
         previous = self._returned([self._item(*pair) for pair in pairs]) if remove.previous else []
         self._delete([key for key, _ in pairs])
         self._change_bytes += sum([CHANGE_BYTES + len(key) + len(record.value) for key, record in pairs])
@@ -139,14 +173,26 @@ class NestedEvaluation(Evaluation):
         items, more = select(read, [] if read.count_only else [self._item(*pair) for pair in pairs])
         return Ranged(self._revision_so_far(), self._returned(items), len(pairs), more)
 
-    def _pairs(self, start: bytes, end: bytes) -> list[tuple[bytes, Found]]:
+    def _pairs(self, start: bytes, end: bytes, *, spreads: bool = False) -> list[tuple[bytes, Found]]:
         if end == start + b"\0":
             record = self._get(start)
             return [] if record is None else [(start, record)]
         self._searched += len(self._written)
         if self._searched > _SEARCHED_MAX:
             raise Rejected(TOO_MANY_RANGES)
-        return list(self._range(start, end, TXN_VISITED_KEYS_MAX + 1))  # refuses before it reaches this limit
+        pairs = self._range(start, end, TXN_VISITED_KEYS_MAX + 1)  # refuses before it reaches this limit
+        found: list[tuple[bytes, Found]] = []
+        if spreads and self._spread_room is not None:
+            keys_left, bytes_left = self._spread_room
+            for pair in pairs:
+                found.append(pair)
+                keys_left, bytes_left = keys_left - 1, bytes_left - len(pair[0]) - len(pair[1].value)
+                if keys_left < 0 or bytes_left < 0:
+                    if len(_operations(self._path)) <= SPREAD_OPERATIONS_MAX:
+                        raise Rejected(SPREAD)
+                    break
+            self._spread_room = None if keys_left < 0 or bytes_left < 0 else (keys_left, bytes_left)
+        return [*found, *pairs]
 
     def _lease(self, key: bytes) -> int:
         return self._leases[key] if key in self._leases else self._executor.lease_of(key)
@@ -159,3 +205,57 @@ class NestedEvaluation(Evaluation):
     def _returned(self, items: list[KeyValue]) -> list[KeyValue]:
         self._result_bytes += sum([_RESULT_BYTES + len(item.key) + len(item.value) for item in items])
         return items
+
+
+class SpreadEvaluation(NestedEvaluation):
+    """Does not read the ranges that it deletes, but lists them as `sweeps`. Later operations see them as empty.
+
+    A key that the transaction also puts is deleted by an intent instead, so its writes stay together and in order.
+    """
+
+    __slots__ = ("_swept", "changes", "sweeps")
+
+    def __init__(self, executor: Executor, history: History, txn: NestedTxn) -> None:
+        super().__init__(executor, history, txn)
+        self.sweeps: list[Sweep] = []  # none is empty
+        self.changes = 0  # the Changed results so far
+        self._swept = Position([(b"", 0)], b"")  # 1 where a sweep deletes
+
+    @property
+    def locks(self) -> list[Access]:
+        return [lock for one in _operations(self._path) for lock in footprint(one) if lock.exclusive]
+
+    def evaluate(self) -> tuple[NestedDone | Failure, list[Intent]]:
+        result, intents = super().evaluate()
+        return result, [one for one in intents if not isinstance(one, AttachKey)]  # in one shard, the put does that
+
+    def _revision_so_far(self) -> int:
+        return self._revision if self.sweeps else super()._revision_so_far()
+
+    def _update(self, update: Update) -> Changed:
+        self.changes += 1
+        return super()._update(update)
+
+    def _remove(self, remove: Remove) -> Changed:
+        self.changes += 1
+        if not _may_be_swept(remove):
+            return super()._remove(remove)
+        put = sorted({one.key for one in _operations(self._path) if isinstance(one, Update)})
+        pairs = [(key, old) for key in put if contains(remove.start, remove.end, key) and (old := self._get(key))]
+        changed = self._remove_pairs(remove, pairs)
+        for start, end in self._unswept(remove.start, remove.end):
+            if next(self._stored(start, end, 1, reverse=False), None) is not None:
+                self.sweeps.append(Sweep(start, end, self.changes - 1))
+                self._swept.assign(start, end, 1)
+        return Changed(self._revision_so_far(), changed.count)
+
+    def _unswept(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+        return [(low, high) for low, high, swept in self._swept.within(start, end) if not swept]
+
+    def _get(self, key: bytes) -> Found | None:
+        return None if key not in self._written and self._swept.at(key) else super()._get(key)
+
+    def _stored(self, start: bytes, end: bytes, step: int, *, reverse: bool) -> Iterator[tuple[bytes, Found]]:
+        assert not reverse
+        for low, high in self._unswept(start, end):
+            yield from super()._stored(low, high, step, reverse=False)

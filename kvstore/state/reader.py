@@ -37,6 +37,7 @@ from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
 from kvstore.state.etcd_reads import EtcdReader, Progress
 from kvstore.state.history import History
+from kvstore.state.large_delete import holds_read
 from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
 from kvstore.state.past_scan import scan_at
@@ -64,6 +65,13 @@ def read(
 
     Raises DamagedRecord, or TooLarge, on which clients of all versions divide the frame.
     """
+    if executor.deletion is not None:
+        held = [holds_read(executor, one) for one in operations]
+        free = [one for one, waits in zip(operations, held, strict=True) if not waits]
+        if (found := _execute(executor, history, progress, free, now_ms)) is None:
+            return None
+        rest = iter(found)
+        return [LOCKED if waits else next(rest) for waits in held]
     results = _execute(executor, history, progress, operations, now_ms)
     if results is None or not executor.locks.parts:
         return results

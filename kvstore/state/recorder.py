@@ -54,7 +54,7 @@ class Recorder:
         self._replaced = 0  # bytes of old values that the entry has stored so far
         self._version = 0  # the shard version for which that holds
         self.observer: Callable[[Delta | None], None] | None = None
-        """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
+        """Local to this replica. Gets each entry's changes once it is applied, or None if they are not in memory."""
         self._observed: list[Delta | None] = []  # of the entry being applied
 
     @property
@@ -157,6 +157,23 @@ class Recorder:
         self.begin_changes()
         if settings is not None and settings.etcd:
             self._executor.raise_revision(1)  # that of an empty etcd
+
+    def add_divided(self, size: int) -> None:
+        """Add the current revision, which a large delete has stored in `size` bytes, or not at all.
+
+        Call between `end_changes` and `begin_changes`. The observer has to read the revision from the history.
+        """
+        executor, history = self._executor, self.history_or_empty()
+        shard, settings, revision, stamp = executor.descriptor, executor.settings, executor.revision, executor.stamp
+        assert settings is not None
+        if size:
+            self.history = history.extended(
+                shard, settings, after=revision - 1, upto=revision, stamp=stamp, size=size, grace=True
+            )
+        else:
+            self.history = History.empty(shard, revision).timed(stamp)
+        if self.observer is not None:
+            self._observed.append(None)
 
     def compact_to(self, revision: int) -> None:
         """Make this the oldest revision of an etcd keyspace that can be read or watched, unless a later one is."""

@@ -27,6 +27,7 @@ from kvstore.operations import (
     Scan,
 )
 from kvstore.operations.snapshots import ChangePin, PinCut
+from kvstore.state import large_delete
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.command import (
     BarMerge,
@@ -39,11 +40,12 @@ from kvstore.state.command import (
     Write,
 )
 from kvstore.state.data import ShardData
+from kvstore.state.deletion import Deletion
 from kvstore.state.dispatch import dispatch
 from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
-from kvstore.state.maintenance import RULES_0_4, Compact, Configure, Expire, ExpireLeases
+from kvstore.state.maintenance import RULES_0_4, Compact, Configure, DeleteMore, Expire, ExpireLeases
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reader import read, scan_page
 from kvstore.state.recorder import Recorder
@@ -118,6 +120,7 @@ class ShardState:
         self.timers = Timers(store, TIMERS, meta.timers)
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings, self._executor.rules = meta.settings, meta.rules
+        self._executor.deletion = meta.deletion
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
@@ -174,6 +177,11 @@ class ShardState:
     def rules(self) -> int:
         """Compare with `maintenance.RULES_0_4`. Any value above 0 implies `settings`."""
         return self._executor.rules
+
+    @property
+    def deletion(self) -> Deletion | None:
+        """The large delete in progress. Until it ends, the stored records belong to no revision."""
+        return self._executor.deletion
 
     @property
     def history(self) -> History | None:
@@ -259,7 +267,7 @@ class ShardState:
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
-        settings, rules = executor.settings, executor.rules
+        settings, rules, deletion = executor.settings, executor.rules, executor.deletion
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -274,7 +282,7 @@ class ShardState:
             recorder.end_changes()
         except BaseException:
             executor.roll_back()
-            executor.settings, executor.rules = settings, rules
+            executor.settings, executor.rules, executor.deletion = settings, rules, deletion
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -290,6 +298,12 @@ class ShardState:
         for step in command.steps():
             if isinstance(step, Configure | Compact):
                 self._recorder.retain(step)
+                if self.deletion is not None and isinstance(step, Compact) and 0 < step.keep_bytes < self.deletion.size:
+                    self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
+            elif isinstance(step, DeleteMore):
+                self._delete_more()
+            elif self.deletion is not None and isinstance(step, Expire | ExpireLeases):
+                pass  # it would take a revision; the leader repeats it afterwards
             elif isinstance(step, ExpireLeases):
                 self.leases.expire(step.timers, step.grace_ms)
             elif isinstance(step, Expire):
@@ -299,6 +313,17 @@ class ShardState:
                 timers = self.timers if step.plane == TIMERS else self.leases.timers
                 assert step.plane == timers.plane
                 timers.checkpoint(step.upto, step.elapsed)
+
+    def _delete_more(self) -> None:
+        executor, recorder = self._executor, self._recorder
+        if executor.deletion is None:
+            return
+        recorder.end_changes()
+        executor.deletion = deletion = large_delete.advance(executor, executor.deletion)
+        if not deletion.sweeps and not deletion.intents:
+            recorder.add_divided(large_delete.finish(executor, self._sessions, deletion))
+            executor.raise_revision(deletion.raise_to)
+        recorder.begin_changes()
 
     def apply_empty(self, index: int, term: int) -> None:
         """Apply a new leader's no-op entry."""
@@ -486,12 +511,16 @@ class ShardState:
             return [STALE_ROUTE] * len(decoded.operations)
         if type(decoded.write) is Maintain:
             self._maintain(decoded.write)
-        return [
-            self._recorder.change_pin(one)
-            if type(one) is ChangePin or type(one) is PinCut
-            else dispatch(self._executor, self._sessions, self._recorder, one)
-            for one in decoded.operations
-        ]
+        results: list[Result] = []
+        for one in decoded.operations:
+            if type(one) is ChangePin or type(one) is PinCut:
+                results.append(self._recorder.change_pin(one))
+            else:
+                result = dispatch(self._executor, self._sessions, self._recorder, one)
+                results.append(
+                    self._once.after_failure(decoded.write, one, result) if type(result) is Failure else result
+                )
+        return results
 
     # -- read
 
@@ -559,9 +588,12 @@ class ShardState:
             locks=self.locks.meta,
             rules=self.rules,
             pins_paused=self._pins_paused,
+            deletion=self.deletion,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()
+        if self.deletion is not None and self.deletion.recorded:
+            blocks += ((self.group, executor.revision, self.deletion.revision),)
         return ShardImage(
             self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes, blocks
         )

@@ -14,6 +14,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, STAMP_AHEAD_MS_MAX
 from kvstore.base.shards import ShardDescriptor
+from kvstore.state.deletion import Deletion
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import LeasesMeta
 from kvstore.state.locks import LocksMeta
@@ -94,6 +95,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     leases: LeasesMeta | None = None  # None until the first
     rules: int = 0  # see maintenance.RULES_0_4
     pins_paused: bool = False  # the leader has changed since `stamp`
+    deletion: Deletion | None = None  # the large delete in progress
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

@@ -15,6 +15,7 @@ from kvstore.operations.two_phase import Attempt, CommitRecord, KeyRange
 from kvstore.replica.replica import Replica
 from kvstore.service.commit.finisher import Finisher, after
 from kvstore.service.shards import Shards
+from kvstore.state.deletion import LOCK_ID
 
 SWEEP_SECONDS = 0.125
 ABANDONED_SECONDS = 2.5  # the time that a coordinator has from its first lock until it sends Decide
@@ -64,7 +65,7 @@ class Resolver:
             for record in locks.commits.values():
                 yield replica, record.attempt, record
             for attempt_id, parts in locks.parts.items():
-                if attempt_id not in locks.commits:
+                if attempt_id not in locks.commits and attempt_id != LOCK_ID:
                     yield replica, parts[0].attempt, None
 
     async def _resolve(
