@@ -31,6 +31,7 @@ _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_used_bytes": lambda _, meter: meter.usage.used_bytes,
     "kvstore_keyspace_quota_bytes": lambda tenant, _: tenant.quota_bytes,
     "kvstore_keyspace_rate_limit": lambda tenant, _: tenant.rate_limit,
+    "kvstore_keyspace_alarms": lambda tenant, _: len(tenant.alarms),
     "kvstore_keyspace_admitted_operations": lambda _, meter: meter.admitted,
     "kvstore_keyspace_refused_operations": lambda _, meter: meter.refused,
     "kvstore_keyspace_leases": lambda _, meter: meter.usage.leases,
@@ -126,9 +127,11 @@ class TenantAdmin:
             return False
         call = calls.set_alarm(number=number, member=alarm.member, kind=alarm.kind, raised=raised)
         try:
-            return (await self._node.at_leader(META_SHARD, call)).changed
+            changed = (await self._node.at_leader(META_SHARD, call)).changed
+            await self._policy.refresh()  # the caller's next request must see it, even if the notification was lost
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the change may have been applied") from None
+        return changed
 
     async def _set_alarm_here(self, *, number: int, member: int, kind: AlarmKind, raised: bool) -> calls.AlarmSet:
         alarm = Alarm(member, kind)

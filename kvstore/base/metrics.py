@@ -199,6 +199,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_leases": ("keyspace", "Cluster-wide number of leases."),
     "kvstore_keyspace_sessions": ("keyspace", "Client sessions, summed over the keyspace's shards."),
     "kvstore_keyspace_pins": ("keyspace", "Pins of open snapshots and backups, summed over the keyspace's shards."),
+    "kvstore_keyspace_alarms": ("keyspace", "Raised etcd alarms."),
     "kvstore_keyspace_quota_bytes": ("keyspace", "Storage quota; 0 = none."),
     "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),

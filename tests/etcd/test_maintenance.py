@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import re
 import shutil
 import subprocess
+import urllib.request
 
 import pytest
 from click.testing import CliRunner
@@ -51,6 +53,12 @@ def connect(cluster):
 
 def keyspaces(cluster):
     return json.loads(administer(cluster, "GET", "keyspaces"))
+
+
+def metrics(cluster):
+    request = urllib.request.Request(f"http://{cluster.address('n1')}/metrics", headers=AS_ROOT)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+        return response.read().decode()
 
 
 def replicas(cluster):
@@ -188,10 +196,12 @@ def test_a_raised_alarm_holds_on_every_node_and_api_for_its_keyspace_only(cluste
         return result.output
 
     assert f"alarm {kind}" in kvctl("keyspaces")
+    assert re.search(r'^kvstore_keyspace_alarms{keyspace="etcd"} 1', metrics(cluster), re.MULTILINE)
     found = evidence()
     found.keyspaces = keyspaces(cluster)
     assert checks(found) == [("alarm", BAD)]
     kvctl("keyspaces", "set", "etcd", "--disarm")
+    eventually(lambda: not connect("n3").call("Alarm").alarms)
     connect("n3").call("Put", key=b"k")
 
 
@@ -270,7 +280,10 @@ def test_etcdctl(cluster, connect):
     assert (len(rows), len({row["HashKV"]["hash"] for row in rows})) == (4, 1)
     assert etcdctl("defrag").count("Finished defragmenting") == 4
     connect().call("Alarm", action="ACTIVATE", alarm="NOSPACE", memberID=3)
-    assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") != etcdctl("alarm", "list") == ""
+    eventually(lambda: all(connect(node).call("Alarm").alarms for node in NODES))
+    assert "NOSPACE" in etcdctl("alarm", "list")
+    assert "NOSPACE" in etcdctl("alarm", "disarm")
+    eventually(lambda: not etcdctl("alarm", "list"))
     statuses = [connect(node).call("Status") for node in replicas(cluster)]
     target = next(one.header.member_id for one in statuses if one.leader != one.header.member_id)
     assert "Leadership transferred" in etcdctl("move-leader", f"{target:x}")
