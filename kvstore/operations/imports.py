@@ -33,3 +33,12 @@ class Import(Restore, tag=55, gc=False):
     """A Restore that attaches keys to leases, and leaves the shard at exactly `revision`."""
 
     step: ImportStep
+
+
+RemainingTtls = Annotated[list[tuple[LeaseId, LeaseTtlMs]], msgspec.Meta(max_length=LEASE_PAGE_MAX)]
+
+
+class TimedImport(Import, tag=64, gc=False):
+    """A `finish` step that starts only these leases, each with the time that it had left. A renewal gives the TTL."""
+
+    remaining_ms: RemainingTtls

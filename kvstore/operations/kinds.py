@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.operations.etcd import EtcdMutation, EtcdRead, EtcdResult
-from kvstore.operations.imports import Import
+from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.keys import (
     Batch,
     BatchDone,
@@ -69,6 +69,7 @@ Mutation = (
     | TimedCas
     | TimedRestore
     | Import
+    | TimedImport
     | Incr
     | SetTtl
     | TwoPhaseOperation

@@ -23,7 +23,7 @@ from kvstore.base.limits import COST_BYTES, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX,
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import etcd, keys, leases, past, snapshots, turns, two_phase
 from kvstore.operations.etcd_validation import check_etcd_range, check_nested
-from kvstore.operations.imports import Import
+from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.kinds import Mutation, ReadOperation
 from kvstore.operations.validation import check_mutation, check_read, check_seq, check_two_phase
 
@@ -255,6 +255,7 @@ TRAITS: dict[type, Traits] = {
     keys.Restore: replace(_RESTORE, since=Feature.RESTORE),
     keys.TimedRestore: _RESTORE,
     Import: _RESTORE,
+    TimedImport: replace(_RESTORE, since=Feature.FAIRNESS),
     # -- batches and transactions
     keys.Batch: Traits(
         results=(keys.BatchDone, keys.Mismatch),

@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.operations import Failure, Restored
-from kvstore.operations.imports import Import
+from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.leases import LEASE_KEYS_MAX, home_key
 from kvstore.state.apply import Executor
 from kvstore.state.lease_records import IMPORT_KEY
@@ -38,9 +38,14 @@ def execute_import(executor: Executor, operation: Import) -> Restored | Failure:
         return _begin(executor, operation)
     progress = _load(executor)
     if progress is None or progress.source != step.source:
-        return _refused("The keyspace holds no import from this etcd cluster and prefix.")
+        return _refused("The keyspace holds no import from this source and prefix.")
     if not progress.copied and executor.revision != progress.revision:
         return _refused("Another client wrote to the keyspace during the import.")
+    if step.action == "finish" and isinstance(operation, TimedImport):
+        for lease, remaining_ms in operation.remaining_ms:
+            executor.leases.start_held_with(lease, remaining_ms)
+        _save(executor, msgspec.structs.replace(progress, copied=True))
+        return Restored(progress.revision, b"")
     if step.action == "finish":
         cursor = executor.leases.start_held(operation.key)
         _save(executor, msgspec.structs.replace(progress, copied=True, finished=progress.finished or not cursor))

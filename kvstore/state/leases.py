@@ -282,6 +282,12 @@ class Leases:
                 self._renew(home, lease)
         return pairs[-1][0].removeprefix(base) + b"\0" if len(pairs) == LEASE_PAGE_MAX else b""
 
+    def start_held_with(self, lease: int, remaining_ms: int) -> None:
+        """Start a lease with part of its TTL, if it is still held."""
+        timer = self.timers.get(home := self._home(lease))
+        if timer is not None and timer.duration_ms == HELD_MS and (found := self.at(home)) is not None:
+            self.timers.start(home, min(remaining_ms, found.ttl_ms), self._shard.stamp)
+
     def _renew(self, home: bytes, lease: Lease) -> int:
         if lease.graces:
             lease.graces = 0

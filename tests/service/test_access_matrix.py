@@ -9,7 +9,7 @@ from kvstore.api.routes import RULES, route_name
 from kvstore.base.errors import Code
 from kvstore.base.position import Position
 from kvstore.operations import etcd, leases, past, snapshots, two_phase
-from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.imports import Import, ImportStep, TimedImport
 from kvstore.operations.turns import TakeTurn
 from kvstore.service import authenticator
 from kvstore.wire import stream
@@ -88,6 +88,7 @@ OPERATIONS = [
     (ops.Restore(0, b"a/", 1, []), OWNERS),
     (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
     (Import(0, b"a/", 1, [], ImportStep("begin", "")), OWNERS),
+    (TimedImport(0, b"a/", 1, [], ImportStep("finish", ""), []), OWNERS),
     (snapshots.TakeCut(0, b"", b"", 1_000), READERS),
     (snapshots.CheckCut(0, b"", b"", 0, SNAPSHOT), READERS),
     (etcd.CompactTo(0, 1), WRITERS),

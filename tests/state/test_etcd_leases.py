@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.base.limits import GIB, MIB, TTL_MS_MAX
 from kvstore.operations import Failure, Item, Put, Restored
-from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.imports import Import, ImportStep, TimedImport
 from kvstore.operations.leases import (
     ForgetKeys,
     GrantLease,
@@ -72,6 +72,15 @@ def test_ttls_start_only_when_the_import_finishes(machine, monkeypatch):
     assert (before, after.revision) == (Restored(REVISION, b"a"), 0)
     assert machine.plain(step("finish", cursor=first.end)) == [Restored(REVISION, b"")]
     assert machine.state.read(1, ttls) == [500, 600, 700]
+
+
+def test_a_remaining_time_applies_once_and_is_at_most_the_ttl(machine):
+    machine.plain(step("copy", [b"a"], grants=[(-7, 500), (1, 600), (2, 700)]))
+    for remaining_ms in ([(-7, 100), (1, 9_000), (404, 1)], [(-7, 400)]):
+        machine.plain(TimedImport(0, b"", REVISION, [], ImportStep("finish", "source"), remaining_ms))
+    machine.reload()
+    assert machine.plain(step("resume"), step("finish")) == [Restored(0, b"a"), Restored(REVISION, b"")]
+    assert machine.state.read(1, [LeaseTtl(0, lease) for lease in (-7, 1, 2)]) == [100, 600, 700]
 
 
 def test_an_import_mixes_with_nothing(machine):

@@ -32,7 +32,7 @@ from kvstore.base.limits import (
 )
 from kvstore.base.long_work import Steps
 from kvstore.operations import Compare, Item, LeasedPut, Mutation, Restore, Restored, TimedRestore, Txn, check_restore
-from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.imports import Import, ImportStep, RemainingTtls, TimedImport
 from kvstore.operations.leases import GrantLease, check_lease_id
 from kvstore.service.protocol import DataService
 
@@ -50,6 +50,7 @@ class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     leases: Annotated[list[int], _Bounded] | None = None  # one per record; 0 = none
     grants: Annotated[list[LeaseGrant], msgspec.Meta(max_length=RESTORE_RECORDS_MAX)] = []
     step: ImportStep | None = None  # of an import from etcd
+    remaining_ms: RemainingTtls = []  # with a `finish` step
 
 
 _bodies = msgspec.msgpack.Decoder(RestoreBody)
@@ -85,6 +86,10 @@ def _decode_restore(body: bytes, limits: Limits) -> Steps[tuple[Restore, list[Mu
         if given.ttls_ms or given.leases or given.grants:
             raise Invalid("an import step carries its own leases, and takes no TTLs")
         operation = Import(0, given.key, given.revision, given.records, given.step)
+    if given.remaining_ms:
+        if given.step is None or given.step.action != "finish":
+            raise Invalid("remaining TTLs need the finish step of an import")
+        operation = TimedImport(0, given.key, given.revision, given.records, given.step, given.remaining_ms)
     check_restore(operation, limits)
     yield None
     return operation, _plan_leases(given.records, given.leases, given.grants)
