@@ -12,6 +12,7 @@ import importlib
 import io
 import re
 from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -35,11 +36,6 @@ _UNSUPPORTED = (
     (rb"\x28\xb5\x2f\xfd", "this is Zstandard data; use zstd -dc FILE | kvctl import -"),
     (rb"\x04\x22\x4d\x18", "this is LZ4 data; use lz4 -dc FILE | kvctl import -"),
     (rb"piece-0", "this is a backup; use kvctl restore"),
-    (
-        rb"\0{8}\x04\0{7}\xed\xda\x0c\xed",
-        "this is an etcd snapshot (a bbolt database); restore it with etcdutl snapshot restore, start etcd on the "
-        "result, and use kvctl import --from-etcd URL",
-    ),
     (rb"meta\.json\0", "this is a Consul snapshot; restore it in Consul, and use consul kv export | kvctl import -"),
 )
 
@@ -113,7 +109,9 @@ class TextInput:
         self._encoding = encoding
         self._raw: _Peeked | None = None
         self._text: io.TextIOWrapper[Any] | None = None
-        self._compression: str | None = None
+        self._stream: _Peeked | None = None  # decompressed
+        self._failure: UnreadableInput | None = None
+        self.compression: str | None = None  # known after the first read
         self._peeked: deque[str] = deque()
         self._line = 1
 
@@ -131,25 +129,54 @@ class TextInput:
         self._peeked.append(self._read(RECORD_CHARS_MAX))
         return self._peeked[-1]
 
+    def head(self) -> bytes:
+        """The first decompressed bytes, which stay unread. Empty after an error, which the next read raises."""
+        try:
+            return self._decompressed().head
+        except Exception as error:
+            self._failure = self._unreadable(error)
+            return b""
+
+    def unpacked(self) -> Iterator[bytes]:
+        """The decompressed bytes, a MiB at a time, for input that is not text."""
+        try:
+            stream = io.BufferedReader(self._decompressed())
+            while data := stream.read(MIB):
+                yield data
+        except Exception as error:
+            raise self._unreadable(error) from None
+
     def _read(self, limit: int) -> str:
         try:
             if self._text is None:
                 self._text = self._open()
             line = self._text.readline(limit)
-        except UnreadableInput:
-            raise
-        except Exception as error:  # each decompressor and codec has its own exception classes
-            cause = f"the {self._compression} data is truncated or corrupt" if self._compression else "cannot read"
-            raise UnreadableInput(self._line, f"{cause}: {error}") from None
+        except Exception as error:
+            raise self._unreadable(error) from None
         self._line += line.endswith(("\n", "\r"))
         return line
 
+    def _unreadable(self, error: Exception) -> UnreadableInput:
+        """Each decompressor and codec has its own exception classes."""
+        if isinstance(error, UnreadableInput):
+            return error
+        cause = f"the {self.compression} data is truncated or corrupt" if self.compression else "cannot read"
+        return UnreadableInput(self._line, f"{cause}: {error}")
+
+    def _decompressed(self) -> _Peeked:
+        if self._failure is not None:
+            raise self._failure
+        if self._stream is None:
+            stream = self._raw = _Peeked(self._source)
+            if compression := _match(_DECOMPRESSORS, stream.head):
+                module = importlib.import_module(compression)  # Python can be built without bz2 and lzma
+                self.compression = compression
+                stream = _Peeked(module.open(io.BufferedReader(stream)))
+            self._stream = stream
+        return self._stream
+
     def _open(self) -> io.TextIOWrapper[Any]:
-        stream = self._raw = _Peeked(self._source)
-        if compression := _match(_DECOMPRESSORS, stream.head):
-            module = importlib.import_module(compression)  # Python can be built without bz2 and lzma
-            self._compression = compression
-            stream = _Peeked(module.open(io.BufferedReader(stream)))
+        stream = self._decompressed()
         if refusal := _match(_UNSUPPORTED, stream.head):
             raise UnreadableInput(1, refusal)
         encoding = self._encoding or detect_encoding(stream.head)

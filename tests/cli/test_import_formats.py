@@ -10,7 +10,6 @@ import io
 import json
 import lzma
 import random
-import struct
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +28,6 @@ DATA = {"city": "Zürich", "#2": 'a,b;"c"|d\te', "007": ""}
 PAIRS = [(key.encode(), value.encode()) for key, value in DATA.items()]
 RECORDS = [{"key": key, "value": value} for key, value in DATA.items()]
 GOOD = b'{"key": "a", "value": "1"}\n'
-BOLT = struct.pack("<QHHIII", 0, 4, 0, 0, 0xED0CDAED, 2).ljust(4_096, b"\0")  # a page header, the magic and the version
 
 
 def b64(data: bytes) -> str:
@@ -135,8 +133,6 @@ def test_csv_layouts() -> None:
         (gzip.compress(GOOD * 3, mtime=0)[:-4], "4: the gzip data is truncated"),
         (b"```json\n" + GOOD, "1: .*Markdown"),
         (b"PK\x03\x04", "1: .*ZIP"),
-        (BOLT, "1: this is an etcd snapshot.*--from-etcd"),
-        (gzip.compress(BOLT), "1: this is an etcd snapshot"),
         (gzip.compress(b"meta.json".ljust(512, b"\0")), "1: this is a Consul snapshot"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -138,7 +138,7 @@ def test_a_source_with_a_password_and_a_token_that_expires(ctl, tmp_path, monkey
     ("arguments", "message"),
     [
         ("", "Missing argument"),
-        ("file --resume", "needs --from-etcd"),
+        ("- --resume", "needs --from-etcd"),
         ("file --from-etcd {}", "cannot be combined"),
         ("--from-etcd http://ann:secret@{}", "without a user"),
         ("--from-etcd {} --etcd-user ann", "needs a password"),

@@ -76,10 +76,14 @@ class Reader:
     options: ImportOptions = field(default_factory=ImportOptions)
     bad: int = 0
     key_bytes_max: int = KEY_BYTES_MAX
+    text: TextInput = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)  # both the reading thread and the loop reject records
 
+    def __post_init__(self) -> None:
+        self.text = TextInput(self.source, self.options.encoding)
+
     def chunks(self) -> Iterator[Chunk]:
-        text = TextInput(self.source, self.options.encoding)
+        text = self.text
         chunk, size = Chunk(first=self.from_line), 0
         failed = None
         try:
@@ -295,6 +299,7 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
     "and ttl_ms for a key that expires. CSV columns have the same names.\n\n"
     "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
     "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
+    "  kvctl import snapshot.db --keyspace etcd\n"
     "  kvctl import --from-etcd http://10.0.0.5:2379 --keyspace etcd\n"
     "  kvctl import users.ndjson --from-line 120001     resume an interrupted import",
 )
@@ -307,36 +312,51 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
 @etcd_options
 @kvctl_command
-async def import_command(target: Target, file: str | None, from_line: int, skip_bad: bool, **flags: Any) -> None:
-    """Import keys and values from a file or a live etcd.
+async def import_command(
+    target: Target, file: str | None, from_line: int, skip_bad: bool, prefix: bytes | None, resume: bool, **flags: Any
+) -> None:
+    """Import keys and values from a file, an etcd snapshot or a live etcd.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
     If a key is repeated, its last record wins.
 
-    --from-etcd keeps revisions and leases. It fills an empty etcd keyspace, "etcd" by default, and can create it.
+    FILE may also be an etcd snapshot, or a stopped member's member/snap/db. Like --from-etcd, it keeps revisions and
+    leases, but not users and roles. Both fill an empty etcd keyspace, "etcd" by default, and can create it.
     """
+    from kvstore.cli.transfer.etcd_file import is_database, open_file
+    from kvstore.cli.transfer.etcd_import import import_etcd, import_snapshot
+
     etcd = EtcdOptions.take(flags)
     options = ImportOptions(**flags)
     if etcd is not None:
         if file is not None or from_line != 1 or skip_bad or options != ImportOptions():
             raise click.UsageError("--from-etcd cannot be combined with FILE or the options for files")
-        from kvstore.cli.transfer.etcd_import import import_etcd
-
-        await import_etcd(target, etcd)
+        await import_etcd(target, etcd, prefix or b"", resume=resume)
         return
     if file is None:
         raise click.UsageError("Missing argument 'FILE', or --from-etcd")
     if (options.delimiter or options.no_header) and options.format not in ("auto", "csv"):
         raise click.UsageError("--delimiter and --no-header only apply to CSV")
-    begun = time.monotonic()
     async with _opened(file) as source:
         reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)
-        total = None if file == "-" else os.fstat(source.fileno()).st_size or None
-        async with target.client() as client:
-            reader.key_bytes_max = await _key_bytes_max(target)
-            with Progress("importing", total_bytes=total) as progress:
-                run = Import(client, progress, from_line=from_line)
-                await run.run(reader)
+        if await in_daemon_thread(lambda: is_database(reader.text, source)):
+            if from_line != 1 or options not in (ImportOptions(), ImportOptions(format="etcd")):
+                raise click.UsageError(f"{reader.name} is an etcd snapshot; the options for text files do not apply")
+            opening = open_file(reader.name, reader.text, source, prefix or b"", skip_bad=skip_bad)
+            await import_snapshot(target, opening, prefix or b"", resume=resume)
+        elif prefix or resume:
+            raise click.UsageError(f"--{'prefix' if prefix else 'resume'} needs --from-etcd or an etcd snapshot")
+        else:
+            await _import_records(target, reader, None if file == "-" else os.fstat(source.fileno()).st_size or None)
+
+
+async def _import_records(target: Target, reader: Reader, total_bytes: int | None) -> None:
+    begun = time.monotonic()
+    async with target.client() as client:
+        reader.key_bytes_max = await _key_bytes_max(target)
+        with Progress("importing", total_bytes=total_bytes) as progress:
+            run = Import(client, progress, from_line=reader.from_line)
+            await run.run(reader)
     seconds = time.monotonic() - begun
     if target.json:
         print_json({"imported": run.keys, "bad_lines": reader.bad, "seconds": round(seconds, 3)})

@@ -1,4 +1,4 @@
-"""`kvctl import --from-etcd`: copies a live etcd at one revision. operations/imports.py describes the steps.
+"""Copies one revision of a live etcd, or of its snapshot, into a keyspace. operations/imports.py describes the steps.
 
 Invariant: keys are stored in order, one request at a time, so the shard's last key is the point to resume from.
 Invariant: no lease's TTL starts before the key counts have been compared.
@@ -12,6 +12,8 @@ import hashlib
 import io
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from itertools import islice
 from urllib.parse import quote
 
 import aiohttp
@@ -21,6 +23,7 @@ import msgspec
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
+from kvstore.base.versions import SINCE, Feature
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
@@ -29,6 +32,7 @@ from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.rest import describe, read_answer
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
+from kvstore.cli.transfer.etcd_file import FileSource
 from kvstore.cli.transfer.etcd_options import EtcdOptions
 from kvstore.cli.transfer.etcd_source import EtcdSource, SourceKey, open_source
 from kvstore.client.keys import range_of
@@ -43,10 +47,13 @@ PATIENCE_SECONDS = 60.0  # how long one step is repeated
 RETRY_SECONDS = 0.2
 ENDED_TTL_MS = 1  # for a lease that had keys at the copied revision but has ended since
 _FINAL = ("INVALID", "TOO_LARGE", "FORBIDDEN", "UNAUTHENTICATED", "DISK_FULL", "BAD_RESPONSE")
+_NEEDS_UPGRADE = f"requires {SINCE[Feature.FAIRNESS]}"  # in an UNAVAILABLE, which has no code of its own
+
+Source = EtcdSource | FileSource
 
 
 class Migration:
-    def __init__(self, target: Target, session: aiohttp.ClientSession, source: EtcdSource, prefix: bytes) -> None:
+    def __init__(self, target: Target, session: aiohttp.ClientSession, source: Source, prefix: bytes) -> None:
         self._target = target
         self._session = session
         self._endpoints = list(target.endpoints)
@@ -62,13 +69,16 @@ class Migration:
         header = (await self._source.count(self._start, self._end)).header
         self._identity = hashlib.sha256(b"%d/%b" % (header.cluster_id, self._start)).hexdigest()
         self._revision = header.revision
-        await _ensure_keyspace(self._target, create=not resume)
+        if not await _keyspace_exists(self._target, required=resume):
+            async with self._target.rest(seconds=PATIENCE_SECONDS) as rest:
+                await rest.change("PUT", f"/v1/keyspaces/{quote(self._target.keyspace, safe='')}", {"kind": "etcd"})
         try:
-            self._revision, last_key = await self._step("resume" if resume else "begin")
+            self._revision, last_key = await self._step("resume") if resume else await self._begin()
         except CommandFailed as failed:
             if failed.code != "INVALID":
                 raise
-            other = "use another --keyspace" if resume else "use --resume after an interruption, or another --keyspace"
+            tried = resume or isinstance(self._source, FileSource)
+            other = "use another --keyspace" if tried else "use --resume after an interruption, or another --keyspace"
             raise CommandFailed("REFUSED", failed.message, hint=other) from None
         try:
             return await self._complete(last_key)
@@ -81,6 +91,18 @@ class Migration:
                 CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
             ) from None
 
+    async def _begin(self) -> tuple[int, bytes]:
+        """A file is identified by its checksum, so its interrupted import can continue without --resume."""
+        try:
+            return await self._step("begin")
+        except CommandFailed as failed:
+            if failed.code != "INVALID" or not isinstance(self._source, FileSource):
+                raise
+            try:
+                return await self._step("resume")
+            except CommandFailed as again:
+                raise (failed if again.code == "INVALID" else again) from None
+
     async def _complete(self, last_key: bytes) -> dict[str, int]:
         expected = await self._copy(last_key) if self._revision else None
         async with self._target.client() as client:
@@ -89,16 +111,28 @@ class Migration:
             message = f"etcd had {expected:,} keys at revision {self._revision}, but the keyspace has {keys:,}"
             raise CommandFailed("MISMATCH", message)
         latest = (await self._source.count(self._start, self._end)).header.revision
+        await self._start_checkpointed()
         revision, cursor = await self._step("finish")
         while cursor:
             _, cursor = await self._step("finish", key=cursor)
         return {"imported": keys, "leases": leases, "revision": revision, "source_revision": latest}
 
+    async def _start_checkpointed(self) -> None:
+        remaining = self._source.remaining_seconds()
+        while page := [(lease, 1_000 * seconds) for lease, seconds in islice(remaining, LEASE_PAGE_MAX)]:
+            try:
+                await self._step("finish", remaining_ms=page)
+            except CommandFailed as failed:
+                if failed.code != "INVALID" and _NEEDS_UPGRADE not in failed.message:  # older nodes answer INVALID
+                    raise
+                note(f"warning: leases start their full TTL, not their remaining time: {failed.message}")
+                return
+
     def _stopped(self, failed: CommandFailed) -> CommandFailed:
         if failed.code == "COMPACTED":
             failed.message = f"etcd compacted revision {self._revision} before the copy was finished"
             failed.hint = f"pause compaction in etcd and its clients, then {self._start_over}"
-        elif failed.code in ("INVALID", "TOO_LARGE", "MISMATCH"):
+        elif failed.code in ("INVALID", "TOO_LARGE", "MISMATCH", "BAD_INPUT"):
             failed.hint = f"remove the cause, then {self._start_over}"
         else:
             failed.hint = "; ".join(filter(None, (failed.hint.rstrip("."), "continue with --resume")))
@@ -143,17 +177,19 @@ class Migration:
         key: bytes = b"",
         records: Sequence[SourceKey] = (),
         grants: Sequence[tuple[int, int]] = (),
+        remaining_ms: Sequence[tuple[int, int]] = (),
     ) -> tuple[int, bytes]:
         """Every step is idempotent, so it is repeated on the next node even if its outcome is unknown."""
         items = [Item(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in records]
         step = ImportStep(action, self._identity, [one.lease for one in records], list(grants))
-        body = msgspec.msgpack.encode((key, self._revision, items, None, None, [], step))
+        fields = (key, self._revision, items, None, None, (), step)
+        body = msgspec.msgpack.encode((*fields, remaining_ms) if remaining_ms else fields)
         deadline = time.monotonic() + PATIENCE_SECONDS
         while True:
             try:
                 return await self._post(body)
             except CommandFailed as failed:
-                if failed.code in _FINAL or time.monotonic() > deadline:
+                if failed.code in _FINAL or _NEEDS_UPGRADE in failed.message or time.monotonic() > deadline:
                     raise
             self._endpoints.append(self._endpoints.pop(0))
             await asyncio.sleep(RETRY_SECONDS)
@@ -187,27 +223,51 @@ def _batches(keys: list[SourceKey]) -> Iterator[list[SourceKey]]:
         yield batch
 
 
-async def _ensure_keyspace(target: Target, *, create: bool) -> None:
+async def _keyspace_exists(target: Target, *, required: bool) -> bool:
+    """Raises CommandFailed if it cannot take an import."""
     name = target.keyspace
     async with target.rest(seconds=PATIENCE_SECONDS) as rest:
         row = next((row for row in await rest.get("/v1/keyspaces") if row["name"] == name), None)
-        if row is None and create:
-            await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", {"kind": "etcd"})
-        elif row is None:
-            raise CommandFailed("REFUSED", f"keyspace {name} does not exist", hint="leave out --resume")
-        elif row.get("kind") != "etcd":
-            raise CommandFailed("REFUSED", f"keyspace {name} is not an etcd keyspace", hint="use another --keyspace")
+    if row is None and required:
+        raise CommandFailed("REFUSED", f"keyspace {name} does not exist", hint="leave out --resume")
+    if row is not None and row.get("kind") != "etcd":
+        hint = "use another --keyspace; one that does not exist is created"
+        raise CommandFailed("REFUSED", f"keyspace {name} is not an etcd keyspace", hint=hint)
+    return row is not None
 
 
-async def import_etcd(target: Target, options: EtcdOptions) -> None:
-    if target.keyspace == DEFAULT_KEYSPACE_NAME:  # which is never an etcd keyspace
-        target = dataclasses.replace(target, keyspace=ETCD_KEYSPACE)
-    begun, timeout = time.monotonic(), target.timeout or REQUEST_SECONDS
-    async with (
-        open_source(options, timeout) as source,
-        target.rest().session(timeout=aiohttp.ClientTimeout(total=timeout)) as session,
-    ):
-        done = await Migration(target, session, source, options.prefix or b"").run(resume=options.resume)
+def _with_etcd_keyspace(target: Target) -> Target:
+    """The default keyspace is never an etcd keyspace."""
+    return dataclasses.replace(target, keyspace=ETCD_KEYSPACE) if target.keyspace == DEFAULT_KEYSPACE_NAME else target
+
+
+async def _migrate(target: Target, source: Source, prefix: bytes, *, resume: bool) -> dict[str, int]:
+    timeout = aiohttp.ClientTimeout(total=target.timeout or REQUEST_SECONDS)
+    async with target.rest().session(timeout=timeout) as session:
+        return await Migration(target, session, source, prefix).run(resume=resume)
+
+
+async def import_etcd(target: Target, options: EtcdOptions, prefix: bytes, *, resume: bool) -> None:
+    target, begun = _with_etcd_keyspace(target), time.monotonic()
+    async with open_source(options, target.timeout or REQUEST_SECONDS) as source:
+        done = await _migrate(target, source, prefix, resume=resume)
+    _report(target, done, begun)
+
+
+async def import_snapshot(
+    target: Target, opening: AbstractAsyncContextManager[FileSource], prefix: bytes, *, resume: bool
+) -> None:
+    target, begun = _with_etcd_keyspace(target), time.monotonic()
+    await _keyspace_exists(target, required=resume)  # checking a large file takes a while
+    async with opening as source:
+        done = await _migrate(target, source, prefix, resume=resume)
+    _report(target, done | {"skipped": source.skipped}, begun)
+    if source.skipped:
+        message = f"skipped {counted(source.skipped, 'key')} over a limit"
+        raise CommandFailed("BAD_INPUT", message, fields={"skipped": source.skipped})
+
+
+def _report(target: Target, done: dict[str, int], begun: float) -> None:
     seconds = time.monotonic() - begun
     if target.json:
         print_json({"keyspace": target.keyspace, **done, "seconds": round(seconds, 3)})

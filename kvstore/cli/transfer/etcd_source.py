@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Annotated, Any, TypeVar
 
@@ -131,6 +131,10 @@ class EtcdSource:
                     raise result
                 found.append(result.granted)
         return found
+
+    def remaining_seconds(self) -> Iterator[tuple[int, int]]:
+        """None: the leases are being renewed, so each starts its full TTL."""
+        return iter(())
 
     async def _call(self, route: str, body: dict[str, Any], kind: type[T]) -> T:
         pauses = iter(RETRY_SECONDS)
