@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,7 +20,9 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.api.etcd import election, kv, lease, lock, watch
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.endpoint import Endpoint
+from kvstore.api.etcd.metrics import Exporter
 from kvstore.api.etcd.snapshot import Snapshots
+from kvstore.api.etcd.traffic import NodeTraffic
 from kvstore.api.etcd.transport import gateway
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
 from kvstore.api.etcd.transport.http2 import Http2Pool
@@ -39,7 +41,9 @@ from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.availability import Availability
+from kvstore.service.key_counts import KeyCounts
 from kvstore.service.service import Service
+from kvstore.transport.connection import LinkStats
 from kvstore.transport.peer_dialer import PeerDialer
 from kvstore.transport.quiet_log import QuietLog
 
@@ -66,6 +70,7 @@ class NodeParts:
     cluster: str
     disk_full: Callable[[], bool]
     peer_alive: Callable[[str], bool]
+    links: Callable[[], Mapping[str, LinkStats]]
     fatal: Callable[[BaseException], None]
 
 
@@ -99,6 +104,7 @@ class NodeEtcd:
         methods += lease.methods(batcher, availability, parts.admin.renewal_backlog.note)
         methods += self._snapshots(parts, availability).methods()
         guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
+        traffic, exporter = NodeTraffic(), self._make_exporter(parts, availability)
         for address, listener in self.sockets.items():
             endpoint = Endpoint(
                 address.keyspace,
@@ -112,9 +118,10 @@ class NodeEtcd:
                 node_name=config.name,
                 client_urls=partial(self.urls.of, address.named),
                 disk_full=parts.disk_full,
+                traffic=traffic,
             )
             runner = ApiRunner(
-                gateway.build_app(endpoint, guard=guard, bodies=bodies, metrics=metrics, fatal=parts.fatal),
+                gateway.build_app(endpoint, exporter, guard=guard, bodies=bodies, metrics=metrics, fatal=parts.fatal),
                 metrics=metrics,
                 shutdown_timeout=SHUTDOWN_SECONDS,
                 tls=parts.tls,
@@ -137,6 +144,20 @@ class NodeEtcd:
             authenticator=parts.authenticator,
             metrics=self._metrics,
             folder=self._config.data,
+        )
+
+    def _make_exporter(self, parts: NodeParts, availability: Availability) -> Exporter:
+        key_counts = KeyCounts(parts.router)
+        self._exits.push_async_callback(key_counts.close)
+        return Exporter(
+            node_name=self._config.name,
+            metrics=self._metrics,
+            service=parts.service,
+            availability=availability,
+            tenants=parts.admin.tenants,
+            key_counts=key_counts,
+            gossip=parts.gossip,
+            links=parts.links,
         )
 
     async def open_listeners(self) -> None:

@@ -226,7 +226,7 @@ class Node:
         self._credentials.subscribe(gossip.set_secrets)
         routes = [*transport.routes(), *gossip.routes()]
         service = self._make_service(environment, host, router, identity.cluster)
-        await self._serve(service, router, peers, routes, identity.cluster)
+        await self._serve(service, router, peers, transport, routes, identity.cluster)
         gossip.start()
         self.exits.push_async_callback(gossip.close)
         host.campaign_if_alone()
@@ -246,7 +246,13 @@ class Node:
         self.etcd = NodeEtcd(self.config, self.metrics, self.exits)
 
     async def _serve(
-        self, service: Service, router: ShardRouter, peers: PeerClient, routes: list[web.RouteDef], cluster: str
+        self,
+        service: Service,
+        router: ShardRouter,
+        peers: PeerClient,
+        transport: NodeTransport,
+        routes: list[web.RouteDef],
+        cluster: str,
     ) -> None:
         auth = self._authenticator
         await self.http.serve(service, self.admin, routes, cluster=cluster, fatal=self.on_fatal, authenticator=auth)
@@ -267,6 +273,7 @@ class Node:
                 cluster=cluster,
                 disk_full=lambda: self.host.environment.disk_full,
                 peer_alive=self.host.core.liveness.is_alive,
+                links=transport.stats,
                 fatal=self.on_fatal,
             )
             await self.etcd.start(parts)

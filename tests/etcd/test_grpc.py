@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Method, RpcError, Status
+from kvstore.api.etcd.traffic import MethodCounts
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport import http2
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
@@ -43,7 +44,7 @@ class Server:
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}
         methods |= {path: Method(path, (), pb.PutRequest, streaming=one) for path, one in streaming.items()}
         work, self.shed = LongWork(), []
-        call = SimpleNamespace(slices=lambda: work.slices(1), shed=lambda: self.shed.append(1))
+        call = SimpleNamespace(slices=lambda: work.slices(1), shed=lambda: self.shed.append(1), counts=MethodCounts())
         endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: call)
         self.grpc = GrpcServer(endpoint, self.metrics, self.fatal.append)
 

@@ -14,7 +14,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.directory import Directory, Keyspace
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
-from kvstore.base.errors import Forbidden, KVError, Unauthenticated
+from kvstore.base.errors import Forbidden, KVError, NotFound, Unauthenticated
 from kvstore.meta.policy import hash_token
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
 
@@ -49,6 +49,25 @@ class Auth:
         with contextlib.suppress(KVError, RpcError):
             return self.admit(caller, action) if isinstance(caller.proof, bytes) else self._select(caller)
         return self._directory.get(self._keyspace)
+
+    def admit_scrape(self, caller: Caller, name: str) -> Keyspace:
+        """The keyspace whose metrics are asked for; by default the listener's. Raises RpcError or KVError.
+
+        As on the main port this needs a role, because some of the series describe the whole node.
+        """
+        try:
+            if self._authenticator.principal(caller).role not in ("monitor", "admin"):
+                raise Forbidden("this requires the monitor or admin role")
+        except KVError as error:
+            self._record(caller, "GET /metrics", error)
+            raise
+        self._authenticator.count_anonymous(caller)
+        name = name or self._keyspace
+        if self._fixed and name != self._keyspace:
+            raise NotFound(f"this listener serves only the keyspace {self._keyspace}")
+        if name != self._keyspace and not self._directory.has(name):
+            raise NotFound("there is no etcd keyspace with this name")
+        return self._directory.get(name)  # the listener's may be unknown here, which shows as a missing leader
 
     def _select(self, caller: Caller) -> Keyspace:
         principal = self._authenticator.principal(caller)

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.etcd.errors import rpc_error
-from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import COST_BYTES, ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
@@ -61,6 +61,7 @@ class _Request(msgspec.Struct, gc=False):
     operation: Any
     finish: Finish | None
     future: asyncio.Future[Any]
+    mode: _Mode
 
     def succeed(self, result: Result) -> None:
         if not self.future.done():
@@ -70,6 +71,8 @@ class _Request(msgspec.Struct, gc=False):
                 self.future.set_exception(error)
 
     def fail(self, error: Exception) -> None:
+        if self.mode is _Mode.WRITE and isinstance(error, RpcError) and error.status == Status.UNAVAILABLE:
+            self.call.traffic.writes_failed += 1
         if not self.future.done():
             self.future.set_exception(error)
 
@@ -152,7 +155,7 @@ class Batcher:
             task = loop.create_task(self._run(key, batch, loop.time() + call.timeout_ms / 1_000))
             self._tasks[task] = batch
             task.add_done_callback(self._release)
-        batch.requests.append(_Request(call, operation, finish, future))
+        batch.requests.append(_Request(call, operation, finish, future, mode))
         batch.size += size
         batch.cost += cost
         return future
@@ -160,11 +163,15 @@ class Batcher:
     async def _run(self, key: tuple[object, ...], batch: _Batch, deadline: float) -> None:
         if self._open.get(key) is batch:
             del self._open[key]
+        traffic, writes = batch.requests[0].call.traffic, len(batch.requests) if batch.mode is _Mode.WRITE else 0
+        traffic.writes_pending += writes
         try:
             await self._complete(batch.requests, batch.mode, deadline)
         except Exception as error:  # a bug, which each request's transport reports
             for request in batch.requests:
                 request.fail(error)
+        finally:
+            traffic.writes_pending -= writes
 
     def _release(self, task: asyncio.Task[None]) -> None:
         batch = self._tasks.pop(task)

@@ -7,6 +7,7 @@ import hashlib
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message, RpcError, Status
+from kvstore.api.etcd.traffic import NodeTraffic, Traffic
 from kvstore.base.errors import Forbidden
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.service.authenticator import NO_GRANT
@@ -24,9 +25,12 @@ def _identifier(*parts: object) -> int:
 
 
 class Keyspace:
-    def __init__(self, availability: Availability, name: str, number: int, cluster_id: int, member_id: int) -> None:
+    def __init__(
+        self, availability: Availability, name: str, number: int, cluster_id: int, member_id: int, traffic: Traffic
+    ) -> None:
         self.name = name
         self.number = number  # 0 if it does not exist
+        self.traffic = traffic
         self._availability = availability
         self._cluster_id = cluster_id
         self._member_id = member_id
@@ -44,7 +48,15 @@ class Keyspace:
 
 
 class Directory:
-    def __init__(self, availability: Availability, policy: PolicyCache, cluster: str, node: str) -> None:
+    def __init__(
+        self,
+        availability: Availability,
+        policy: PolicyCache,
+        cluster: str,
+        node: str,
+        traffic: NodeTraffic | None = None,
+    ) -> None:
+        self._traffic = traffic or NodeTraffic()
         self._availability = availability
         self._policy = policy
         self._cluster = cluster
@@ -61,10 +73,15 @@ class Directory:
         found = self._keyspaces.get(name)
         if found is None or found.number != number:
             cluster_id = _identifier("keyspace", self._cluster, number)
+            traffic = self._traffic.of(number, self._availability.keyspaces.numbers().values())
             found = self._keyspaces[name] = Keyspace(
-                self._availability, name, number, cluster_id, self.member_id(self._node)
+                self._availability, name, number, cluster_id, self.member_id(self._node), traffic
             )
         return found
+
+    def has(self, name: str) -> bool:
+        """Whether it is an etcd keyspace. Unlike `get`, this remembers nothing, so a client may choose the name."""
+        return self._is_etcd(self._availability.keyspaces.numbers().get(name, 0))
 
     def require(self, name: str) -> Keyspace:
         """Raises RpcError unless it is an etcd keyspace."""

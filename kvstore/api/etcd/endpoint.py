@@ -7,7 +7,7 @@ Invariant: unless a method is public, its handler runs only for a caller with a 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.api.etcd import errors, unsupported
 from kvstore.api.etcd.administration import Administration
@@ -17,8 +17,10 @@ from kvstore.api.etcd.directory import Directory
 from kvstore.api.etcd.hashing import Hasher
 from kvstore.api.etcd.leader_guard import LeaderGuard
 from kvstore.api.etcd.maintenance import ClientUrls, Maintenance
+from kvstore.api.etcd.metrics import Exporter
 from kvstore.api.etcd.privileges import Privileges
-from kvstore.api.etcd.rpc import Call, Method
+from kvstore.api.etcd.rpc import Call, Method, RpcError
+from kvstore.api.etcd.traffic import NodeTraffic
 from kvstore.api.http.identity import identify
 from kvstore.base.errors import KVError
 from kvstore.service.authenticator import Authenticator
@@ -43,9 +45,10 @@ class Endpoint:
         node_name: str,
         client_urls: ClientUrls,
         disk_full: Callable[[], bool],
+        traffic: NodeTraffic | None = None,
     ) -> None:
         """Unless `fixed`, the listener's `keyspace` is only for callers without grants, such as root."""
-        directory = Directory(availability, authenticator.policy, cluster_id, node_name)
+        self._directory = directory = Directory(availability, authenticator.policy, cluster_id, node_name, traffic)
         self.keyspace = keyspace
         privileges = Privileges(authenticator)
         self.alarms = Alarms(directory, admin.tenants, privileges, disk_full)
@@ -74,11 +77,33 @@ class Endpoint:
         caller = identify(self._authenticator, {"Authorization": token}, transport)
         try:
             keyspace = (self._auth.admit_public if method.public else self._auth.admit)(caller, method.path)
-        except KVError as error:
-            raise errors.rpc_error(error) from None
+        except (KVError, RpcError) as error:
+            refusal = errors.rpc_error(error)
+            counts = self._directory.get(self.keyspace).traffic.methods[method.path]  # the caller has no keyspace
+            counts.started += 1
+            counts.finish(refusal.status.name, None)
+            raise refusal from None
+        counts = keyspace.traffic.methods[method.path]
+        counts.started += 1
         if require_leader and not method.public and not keyspace.has_leader():
+            counts.finish(errors.NO_LEADER.status.name, None)
             raise errors.NO_LEADER()
         service = self._service.acting_for(caller)
         return Call(
-            service, caller, keyspace.name, keyspace.header, keyspace.has_leader, REQUEST_TIMEOUT_MS, require_leader
+            service,
+            caller,
+            keyspace.name,
+            keyspace.header,
+            keyspace.has_leader,
+            REQUEST_TIMEOUT_MS,
+            require_leader,
+            keyspace.traffic,
+            counts,
         )
+
+    async def scrape(
+        self, exporter: Exporter, name: str, headers: Mapping[str, str], transport: asyncio.BaseTransport | None
+    ) -> bytes:
+        """The metrics of the keyspace `name`, or of the listener's if that is empty. Raises RpcError or KVError."""
+        keyspace = self._auth.admit_scrape(identify(self._authenticator, headers, transport), name)
+        return await exporter.render(keyspace, self.methods.values(), self._directory.member_id)

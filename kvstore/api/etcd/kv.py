@@ -169,6 +169,7 @@ class _KvService:
         revision = done.revision - wrote
         slices: Slices | None = None
         for step in steps:
+            call.traffic.txn_steps[type(step.operation)] += 1
             part, field, items = _fill_step(step)
             part.header.revision = revision = done.revision if step.wrote else revision
             if len(items) == len(steps) == 1:

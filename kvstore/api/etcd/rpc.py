@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Protocol
 
+from kvstore.api.etcd.traffic import MethodCounts, Traffic
 from kvstore.base.long_work import Slices
 from kvstore.service.authenticator import Caller
 from kvstore.service.protocol import DataService
@@ -52,6 +53,8 @@ class Call:
     has_leader: Callable[[], bool]  # whether this node knows a live leader of the keyspace
     timeout_ms: int  # for one operation of the store; the transport enforces the client's deadline
     require_leader: bool = False
+    traffic: Traffic = field(default_factory=Traffic)  # the keyspace's
+    counts: MethodCounts = field(default_factory=MethodCounts)  # the method's; the transport calls `finish`
 
     def slices(self) -> Slices:
         """Paces long work in the keyspace's turn."""

@@ -1,4 +1,4 @@
-"""The HTTP side of a listener: every RPC as JSON under /v3, and the version and health routes.
+"""The HTTP side of a listener: every RPC as JSON under /v3, and the version, health and metrics routes.
 
 Serve it with aiohttp's `handler_cancellation`, so that a watch or a wait for a lock ends when its client leaves.
 
@@ -26,6 +26,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.maintenance import CLUSTER_VERSION, SERVER_VERSION
+from kvstore.api.etcd.metrics import Exporter
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.etcd.transport import gateway_json
 from kvstore.api.etcd.transport.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
@@ -69,7 +70,7 @@ _HTTP_STATUS = {
 
 
 def build_app(
-    endpoint: Endpoint, *, guard: BrowserGuard, bodies: BodyReader, metrics: Metrics, fatal: Fatal
+    endpoint: Endpoint, exporter: Exporter, *, guard: BrowserGuard, bodies: BodyReader, metrics: Metrics, fatal: Fatal
 ) -> web.Application:
     in_flight = InFlight()
 
@@ -95,12 +96,13 @@ def build_app(
     app.router.add_get("/health", partial(_health, endpoint))
     app.router.add_get("/livez", _live)
     app.router.add_get("/readyz", partial(_ready, endpoint))
+    app.router.add_get("/metrics", partial(_scrape, endpoint, exporter))
     return app
 
 
 def _answer_browser(guard: BrowserGuard, request: web.Request) -> web.Response | None:
     """Every RPC is a POST, to which browsers always add `Origin`. Other clients may use any host name and headers."""
-    if "Origin" not in request.headers:
+    if "Origin" not in request.headers and request.path != "/metrics":
         return None
     try:
         guard.check(request.headers)
@@ -191,6 +193,7 @@ class _Gateway:
         if not token or token.startswith("Basic "):  # the latter is meant for a proxy
             token = headers.get("Grpc-Metadata-Token") or headers.get("Grpc-Metadata-Authorization", "")
         require_leader = headers.get("Grpc-Metadata-Hasleader") == "true"
+        call = None
         if not _ENDLESS.isdisjoint(method.routes):
             close_on_eof(request)
         try:
@@ -199,7 +202,8 @@ class _Gateway:
             async with asyncio.timeout(_timeout_seconds(request)) as deadline:
                 self._running[deadline] = method
                 try:
-                    yield self._endpoint.call(method, token, request.transport, require_leader=require_leader)
+                    call = self._endpoint.call(method, token, request.transport, require_leader=require_leader)
+                    yield call
                 finally:
                     del self._running[deadline]
             status = Status.OK
@@ -210,6 +214,8 @@ class _Gateway:
         finally:
             seconds = None if method.streaming else time.perf_counter() - started
             self._metrics.count_etcd(method.path.rpartition("/")[2], status.name, seconds)
+            if call is not None:
+                call.counts.finish(status.name, seconds)
 
     def _translate(self, error: Exception, method: Method) -> RpcError:
         match error:
@@ -274,6 +280,16 @@ async def _health(endpoint: Endpoint, request: web.Request) -> web.Response:
     elif request.query.get("serializable") != "true":
         reason = await endpoint.maintenance.read_problem(endpoint.keyspace)
     return _json_response({"health": "false", "reason": reason}, 503) if reason else _json_response({"health": "true"})
+
+
+async def _scrape(endpoint: Endpoint, exporter: Exporter, request: web.Request) -> web.Response:
+    try:
+        body = await endpoint.scrape(exporter, request.query.get("keyspace", ""), request.headers, request.transport)
+    except RpcError as error:
+        return _error_response(error)
+    except KVError as error:
+        return web.Response(text=f"{error.message}\n", status=error.info.http_status)
+    return web.Response(body=body, headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})
 
 
 async def _live(_: web.Request) -> web.Response:

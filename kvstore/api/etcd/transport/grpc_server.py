@@ -59,6 +59,7 @@ class GrpcServer:
     def accept(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, bytes]) -> Exchange:
         path = headers.get(b":path", b"")
         method, name = self._methods.get(path, (None, "unknown"))
+        call = None
         try:
             if method is None or headers[b":method"] != b"POST":
                 raise RpcError(Status.UNIMPLEMENTED, f"unknown method {path[:200].decode('latin-1')!a}")
@@ -74,6 +75,8 @@ class GrpcServer:
         except Exception as error:
             refusal = self.translate(error)
             self.metrics.count_etcd(name, refusal.status.name, None)
+            if call is not None:
+                call.counts.finish(refusal.status.name, None)
             return refuse(connection, stream_id, refusal)
         rpc = (_Unary if method.streaming is None else _Streaming)(connection, stream_id)
         rpc.server, rpc.method, rpc.name, rpc.call = self, method, name, call
@@ -131,13 +134,15 @@ class _Rpc(Exchange):
             elif len(data := b"" if result is None else wire.encode(result)) > STREAM_BYTES:
                 self._send_pieces([data])
             else:
+                self.call.counts.sent_bytes += len(data)
                 self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
                 self._conclude("OK")
 
     def _send_pieces(self, pieces: list[bytes]) -> None:
-        if sum(map(len, pieces)) > STREAM_BYTES and self.connection.is_full():
+        if (size := sum(map(len, pieces))) > STREAM_BYTES and self.connection.is_full():
             self._fail(_UNREAD())
             return
+        self.call.counts.sent_bytes += size
         for piece in pieces[:-1]:
             self.connection.send(self, self._headers, piece, None)
             self._headers = None
@@ -168,7 +173,9 @@ class _Rpc(Exchange):
             self._conclude(error.status.name)
 
     def _conclude(self, code: str) -> None:
-        self.server.metrics.count_etcd(self.name, code, self._started and perf_counter() - self._started)
+        seconds = self._started and perf_counter() - self._started
+        self.server.metrics.count_etcd(self.name, code, seconds)
+        self.call.counts.finish(code, seconds)
         if self._work is not None:
             self._work.cancel()
 
@@ -184,6 +191,7 @@ class _Unary(_Rpc):
     _buffer: bytearray | None = None
 
     def on_data(self, data: bytes) -> None:
+        self.call.counts.received_bytes += len(data)
         try:
             if self._buffer is None and self.received_all and wire.frame_size(data) == len(data):
                 frame = data
@@ -249,6 +257,7 @@ class _Streaming(_Rpc):
         await self.method.streaming(self.call, self)
 
     def on_data(self, data: bytes) -> None:
+        self.call.counts.received_bytes += len(data)
         self._buffer += data
         self.hold(len(data))
         self._readable.set()
@@ -289,6 +298,7 @@ class _Streaming(_Rpc):
 
     def send(self, response: Message) -> None:
         for piece in wire.encode_pieces(response.pieces()) if type(response) is Composed else (wire.encode(response),):
+            self.call.counts.sent_bytes += len(piece)
             self.connection.send(self, None, piece, None)
 
     def has_room(self) -> bool:
