@@ -49,6 +49,7 @@ forget_archive {"location":"/a"} {}
 operators {} {"operators":[{"id":1}]}
 cancel_operator {"operator":1} {"id":1}
 scatter {"shards":[2],"keyspace":null} {"shards":[2]}
+keep_in_place {"shard":2} {}
 take_off {"shard":2,"node":"n","operator":0} {"operator":0,"conf":null}
 merge_apart {"shard":3,"target":2,"operator":0} {"operator":1}
 drain {"name":"n"} {"draining":"n"}
@@ -69,6 +70,7 @@ resolve_keyspace {"name":"a"} {"name":"a","number":2}
 delete_keyspace {"name":"a","number":2} {}
 deletions {"groups":[]} {"cluster":"c","keyspaces":[2],"groups":[]}
 set_tenant {"name":"a","changes":{"suspended":true,"rate_limit":0}} {"number":2}
+set_alarm {"number":2,"member":18446744073709551615,"kind":"NOSPACE","raised":true} {"changed":true}
 tenant_usage {"report":USAGE} {"1":{"used_bytes":7}}
 policy {"known":0} {}
 policy {"known":-1} {"cluster":"c","policy":"kA=="}
