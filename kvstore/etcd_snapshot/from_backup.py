@@ -3,10 +3,11 @@ sorting and hashing do not compete for its interpreter:
 
     python -m kvstore.etcd_snapshot.from_backup FOLDER KEEP_FREE_BYTES
 
-It reads the piece from standard input. It writes SUMMARY, the database and its SHA-256 to standard output.
+Standard input has the piece, and then any number of `encode_deletes`. Standard output gets SIZE, the database and its
+SHA-256.
 
 Invariant: nothing is written until the whole piece has passed its checks.
-Invariant: the database is compacted at its current revision, because it has no history.
+Invariant: the database is compacted at its current revision, because it has no earlier history.
 Invariant: a key that would expire here also expires in etcd.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 import errno
 import gc
 import hashlib
+import logging
 import os
 import struct
 import sys
@@ -23,7 +25,9 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from kvstore.backup.frames import BackupDamaged, FrameReader
+import msgspec
+
+from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, encode_frame
 from kvstore.backup.piece import PieceCheck
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
 from kvstore.base.shards import keyspace_range
@@ -33,7 +37,9 @@ from kvstore.etcd_snapshot.writer import Bucket, Database, Pair
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import split_data
 
-SUMMARY = struct.Struct(">QQ")  # the revision, and the size of the database
+logger = logging.getLogger(__name__)
+
+SIZE = struct.Struct(">Q")  # of the database
 EXIT_NO_SPACE = 3
 BUFFER_BYTES = 256 * KIB
 NICENESS = 3  # half the share of the node; more would stall a snapshot on a busy machine
@@ -54,6 +60,11 @@ def _signed(number: int) -> bytes:
     return _varint(number % (1 << 64))
 
 
+def encode_deletes(keys: list[bytes]) -> bytes:
+    """Keys that the piece's revision deleted. etcd lets a watch start at its compaction revision, so it needs them."""
+    return encode_frame(Kind.BLOCK, msgspec.msgpack.encode(keys))
+
+
 class Converter:
     """The methods raise BackupDamaged or OSError."""
 
@@ -61,15 +72,16 @@ class Converter:
         self._keys, self._leases = Sorter(spool), Sorter(spool)
         self._lease_ids: set[int] = set()
         self._ttl_leases: dict[int, int] = {}  # by seconds
-        self._count = 0  # of keys
+        self._count = 0  # of entries
         self._newest = 1  # their highest revision, or that of an empty etcd
-        self.revision = 0
 
     def convert(self, piece: Iterable[bytes]) -> Database:
         reader, check = FrameReader(), PieceCheck()
         for data in piece:
             for frame in reader.feed(data):
-                if pairs := check.accept(frame):
+                if check.header and check.end:
+                    self._add_deletes(msgspec.msgpack.decode(frame.body, type=list[bytes]), check.header.revision)
+                elif pairs := check.accept(frame):
                     self._add_keys(pairs, check.ttls_ms, check.leases)
                 while check.grants:
                     grant = check.grants.pop()
@@ -81,8 +93,7 @@ class Converter:
             raise BackupDamaged("it is not a whole keyspace")
         if self._newest > header.revision:
             raise BackupDamaged(f"it is of revision {header.revision}, but has a key of revision {self._newest}")
-        self.revision = header.revision
-        return self._database()
+        return self._database(header.revision)
 
     def _add_keys(self, pairs: list[Pair], ttls_ms: list[int], leases: list[int]) -> None:
         add, revision, count, newest = self._keys.add, pages.REVISION.pack, self._count, self._newest
@@ -102,6 +113,13 @@ class Converter:
                 newest = mod
         self._count, self._newest = count, newest
 
+    def _add_deletes(self, keys: list[bytes], revision: int) -> None:
+        for key in keys:
+            name = pages.REVISION.pack(revision, b"_", self._count) + pages.TOMBSTONE
+            self._keys.add(name, b"\x0a" + _varint(len(key)) + key)
+            self._count += 1
+            self._newest = max(self._newest, revision)
+
     def _lease_of(self, lease: int, ttl_ms: int) -> int:
         if lease:
             if lease not in self._lease_ids:  # it has ended, and its keys are being deleted
@@ -119,12 +137,12 @@ class Converter:
         self._lease_ids.add(lease)
         self._leases.add(pages.LEASE_ID.pack(lease), b"\x08" + _signed(lease) + b"\x10" + _varint(seconds))
 
-    def _database(self) -> Database:
-        current = pages.REVISION.pack(self.revision, b"_", 0)
-        if self._newest < self.revision:
+    def _database(self, revision: int) -> Database:
+        current = pages.REVISION.pack(revision, b"_", 0)
+        if self._newest < revision:
             # etcdutl takes the revision from the last entry. No watch can match this one, since its key is empty.
             self._keys.add(current + pages.TOMBSTONE, b"")
-        compactions = (pages.SCHEDULED_COMPACTION, pages.FINISHED_COMPACTION) if self.revision > 1 else ()
+        compactions = (pages.SCHEDULED_COMPACTION, pages.FINISHED_COMPACTION) if revision > 1 else ()
         buckets = {name: Bucket.of({}) for name in _EMPTY_BUCKETS}
         buckets[pages.META_BUCKET] = Bucket.of(dict.fromkeys(compactions, current))
         buckets[pages.KEY_BUCKET], buckets[pages.LEASE_BUCKET] = self._keys.finish(), self._leases.finish()
@@ -144,16 +162,15 @@ def main(folder: str, keep_free: str) -> int:
     gc.disable()  # there are millions of tuples, and no cycles
     try:
         with closing(Spool(Path(folder), int(keep_free))) as spool, open(1, "wb", BUFFER_BYTES) as output:
-            converter = Converter(spool)
-            database = converter.convert(iter(partial(os.read, 0, BUFFER_BYTES), b""))
-            output.write(SUMMARY.pack(converter.revision, database.size))
+            database = Converter(spool).convert(iter(partial(os.read, 0, BUFFER_BYTES), b""))
+            output.write(SIZE.pack(database.size))
             output.writelines(with_hash(database))
     except ConnectionError:  # the node has gone
         return 1
     except (BackupDamaged, OSError) as error:
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             return EXIT_NO_SPACE
-        print(f"cannot convert a backup to an etcd snapshot: {error}", file=sys.stderr)
+        logger.error("cannot convert a backup to an etcd snapshot: %s", error)  # to the node's standard error
         return 1
     return 0
 

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from kvstore.api.etcd import errors, snapshot
+from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Status
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
@@ -100,7 +101,7 @@ def test_etcd_serves_the_same_keys_and_leases_and_goes_on(tmp_path):
             ]
             client.call("Txn", success=[{"request_put": {**put, "lease": rng.choice((0, 0, *leases))}} for put in puts])
         client.call("Put", key=b"x" * 4_096, value=bytes(1_500_000))
-        client.call("DeleteRange", key=b"k\xff10", range_end=b"k\xff11")
+        deleted = client.call("DeleteRange", key=b"k\xff10", range_end=b"k\xff11", prev_kv=True).prev_kvs
         expected = revision, kvs, _ = contents(client)
         run("etcdctl", "--endpoints", address, "snapshot", "save", tmp_path / "saved.db")
         data = (tmp_path / "saved.db").read_bytes()
@@ -115,8 +116,10 @@ def test_etcd_serves_the_same_keys_and_leases_and_goes_on(tmp_path):
         with etcd.stream("Watch") as watch:
             watch.send(create_request={**ALL, "start_revision": revision})
             assert watch.receive().created
+            replayed = [(event.type, event.kv.key, event.kv.mod_revision) for event in watch.receive().events]
+            assert replayed == [(pb.Event.DELETE, one.key, revision) for one in deleted] != []
             etcd.call("Put", key=kvs[0].key, value=b"new")
-            ((event,),) = [watch.receive().events]
+            (event,) = watch.receive().events
             assert (event.kv.mod_revision, event.kv.version) == (revision + 1, kvs[0].version + 1)
         etcd.call("LeaseRevoke", ID=7)
         last = etcd.call("DeleteRange", key=b"k\xff2", range_end=b"y").header.revision

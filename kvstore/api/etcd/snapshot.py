@@ -1,6 +1,6 @@
 """Maintenance/Snapshot: a backup of the keyspace's only shard, which a child process turns into an etcd database.
 
-The backup comes from one read transaction of any replica, so writes, compactions and elections do not affect it.
+The backup comes from one read transaction of any replica, so writes, compactions and elections do not change it.
 
 Invariant: the hash that completes a file is sent only after the whole database, and while the caller has access.
 Invariant: the replica is read to the end before the first response, so a slow client never holds its transaction.
@@ -15,7 +15,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -23,15 +23,18 @@ import aiohttp
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.ranges import RETRY_SECONDS, WAIT_SECONDS_MAX
 from kvstore.api.etcd.rpc import Call, Method, RpcError, Status, Stream
 from kvstore.api.rest.backup import TOO_SLOW, BackupRelay, Pieces, Wanted, progress_deadline
-from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound
+from kvstore.backup.frames import BackupDamaged, FrameReader, decode_header
+from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, Retry
 from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Route
 from kvstore.base.shares import Shares
 from kvstore.etcd_snapshot import from_backup
 from kvstore.etcd_snapshot.pages import HASH_BYTES
+from kvstore.operations import ChangePage, ReadChanges
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.availability import Availability
 from kvstore.service.protocol import Backups
@@ -44,6 +47,7 @@ logger = logging.getLogger(__name__)
 PATH = "/etcdserverpb.Maintenance/Snapshot"
 RUNNING_MAX = 4  # so one keyspace can have two
 BLOB_BYTES = 128 * KIB
+DELETES_PER_FRAME = 1_024  # so that the longest keys fit
 SOCKET_BYTES = 1_024 * KIB
 
 _NO_SPACE = errors.EtcdError(
@@ -116,13 +120,8 @@ class Snapshots:
     async def _run(self, call: Call, route: Route, stream: Stream) -> None:
         try:
             async with _converter(self._folder) as (reader, writer), progress_deadline() as moved:
-                async with aclosing(self._backup(call, route)) as backup:
-                    async for data in backup:
-                        writer.write(data)
-                        await writer.drain()
-                        moved(len(data))
-                writer.write_eof()
-                revision, remaining = from_backup.SUMMARY.unpack(await reader.readexactly(from_backup.SUMMARY.size))
+                revision = await self._feed(call, route, writer, moved)
+                (remaining,) = from_backup.SIZE.unpack(await reader.readexactly(from_backup.SIZE.size))
                 header, slices = call.header(revision), call.slices()
                 while True:
                     last = not remaining  # as in etcd, the hash has its own message, and is not counted
@@ -138,9 +137,26 @@ class Snapshots:
                         return
         except TimeoutError:
             raise _failed(TOO_SLOW) from None
-        except (DamagedRecord, SnapshotLost, OSError) as error:
+        except (BackupDamaged, DamagedRecord, SnapshotLost, OSError) as error:
             logger.warning("group %d: etcd snapshot aborted: %s", route.id, error)
             raise _failed("see the node's log") from None
+
+    async def _feed(self, call: Call, route: Route, writer: asyncio.StreamWriter, moved: Callable[[int], None]) -> int:
+        """Send the converter its input, and return the revision."""
+        head, revision = FrameReader(), 0
+        async with aclosing(self._backup(call, route)) as backup:
+            async for data in backup:
+                if not revision and (frame := next(head.feed(data), None)):
+                    revision = decode_header(frame.body).revision
+                writer.write(data)
+                await writer.drain()
+                moved(len(data))
+        async with aclosing(_deletes(call, revision)) as parts:
+            async for keys in parts:
+                writer.write(from_backup.encode_deletes(keys))
+                await writer.drain()
+        writer.write_eof()
+        return revision
 
     async def _backup(self, call: Call, route: Route) -> AsyncGenerator[bytes, None]:
         """The bytes of a piece, from this node's replica or else from another's."""
@@ -164,6 +180,35 @@ class Snapshots:
                     await slices.next()
         except (aiohttp.ClientError, OSError):
             raise _failed("the connection to the replica was lost") from None
+
+
+async def _deletes(call: Call, revision: int) -> AsyncGenerator[list[bytes], None]:
+    """The keys that the revision deleted, as far as the keyspace still serves its history."""
+    start, slices = b"", call.slices()
+    while revision > 1 and (page := await _changes(call, start, revision - 1)) and page.deltas:
+        delta = page.deltas[0]  # all of the revision, or the next part of a divided one
+        keys = [change.key for change in delta.changes if change.revision == revision and change.record is None]
+        for first in range(0, len(keys), DELETES_PER_FRAME):
+            yield keys[first : first + DELETES_PER_FRAME]
+        if not (start := delta.end):
+            return
+        await slices.next()
+
+
+async def _changes(call: Call, start: bytes, after: int) -> ChangePage | None:
+    """It waits out elections and overload, because an error would waste the backup."""
+    loop, read = asyncio.get_running_loop(), ReadChanges(0, start, [(start, after)], b"")
+    deadline = loop.time() + WAIT_SECONDS_MAX
+    while True:
+        try:
+            (result,), _, _ = await call.service.query(call.keyspace, [read], timeout_ms=call.timeout_ms)
+            return result if isinstance(result, ChangePage) else None
+        except KVError as error:
+            if error.info.retry == Retry.NEVER:
+                return None
+            if loop.time() >= deadline:
+                raise
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 @asynccontextmanager
