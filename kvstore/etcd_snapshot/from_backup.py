@@ -1,7 +1,7 @@
 """Converts the backup piece of a whole keyspace into an etcd snapshot. A node runs this as a child process, so that
 sorting and hashing do not compete for its interpreter:
 
-    python -m kvstore.etcd_snapshot.from_backup FOLDER KEEP_FREE_BYTES
+    python -m kvstore.etcd_snapshot.from_backup VERSION FOLDER KEEP_FREE_BYTES
 
 Standard input has the piece, and then any number of `encode_deletes`. Standard output gets SIZE, the database and its
 SHA-256.
@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 
+from kvstore import __version__
 from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, encode_frame
 from kvstore.backup.piece import PieceCheck
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
@@ -157,7 +158,10 @@ def with_hash(database: Database) -> Iterator[bytes]:
     yield digest.digest()
 
 
-def main(folder: str, keep_free: str) -> int:
+def main(version: str, folder: str, keep_free: str) -> int:
+    if version != __version__:
+        logger.error("the node runs %s, but %s is installed; restart it to take etcd snapshots", version, __version__)
+        return 1
     os.nice(NICENESS)
     gc.disable()  # there are millions of tuples, and no cycles
     try:

@@ -174,6 +174,9 @@ def test_snapshots_are_limited_and_end_with_their_calls(monkeypatch):
             (converter,) = converters()
             converter.kill()
             assert json.loads(response.readlines()[-1])["error"]["grpc_code"] == Status.UNAVAILABLE
+        with monkeypatch.context() as patch, pytest.raises(Refused, match="the snapshot failed"):
+            patch.setattr(snapshot, "__version__", "0.0.1")  # the package was upgraded under the running node
+            save(client)
         monkeypatch.setattr(snapshot, "free_bytes_wanted", lambda _: 1 << 62)
         with pytest.raises(Refused, match="too little disk space"):
             save(client)

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import aiohttp
 
+from kvstore import __version__
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.ranges import RETRY_SECONDS, WAIT_SECONDS_MAX
@@ -221,7 +222,15 @@ async def _converter(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, 
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
         # Unlike the event loop's own subprocesses, this does not copy the node's page tables.
         child = subprocess.Popen(  # noqa: ASYNC220
-            [sys.executable, "-P", "-m", from_backup.__name__, str(folder), str(free_bytes_wanted(folder))],
+            [
+                sys.executable,
+                "-P",
+                "-m",
+                from_backup.__name__,
+                __version__,
+                str(folder),
+                str(free_bytes_wanted(folder)),
+            ],
             stdin=theirs,
             stdout=theirs,
             env=environment(os.environ) | {"PYTHONPATH": os.pathsep.join(sys.path)},
