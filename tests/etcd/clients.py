@@ -19,7 +19,7 @@ from kvstore.api.etcd import messages as pb
 TIMEOUT_SECONDS = 60
 
 SERVICES = {
-    "etcdserverpb.KV": "Range Put DeleteRange Txn Compact",
+    "etcdserverpb.KV": "Range RangeStream Put DeleteRange Txn Compact",
     "etcdserverpb.Watch": "Watch",
     "etcdserverpb.Lease": "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases",
     "etcdserverpb.Cluster": "MemberList",
@@ -43,7 +43,7 @@ ROUTES = {
 
 def message_types(method):
     stem = {"Compact": "Compaction", "Observe": "Leader"}.get(method, method)
-    return getattr(pb, f"{stem}Request"), getattr(pb, f"{stem}Response")
+    return getattr(pb, f"{stem.removesuffix('Stream')}Request"), getattr(pb, f"{stem}Response")
 
 
 def to_json(message):

@@ -93,8 +93,9 @@ def test_every_rpc_needs_a_grant_on_the_keyspace(cluster, connect):
         client, address = connect(token, "red", "n2"), cluster.etcd_address("n2", "red")
         for method in private:
             assert refusal(client, method.path.rpartition("/")[2]) in texts, method.path
-            _, body = fetch(address, f"/v3/{method.routes[0]}", {}, {"Authorization": token})
-            assert (body["error"] if method.streaming else body)["message"].removeprefix("etcdserver: ") in texts
+            for route in method.routes[:1]:
+                _, body = fetch(address, f"/v3/{route}", {}, {"Authorization": token})
+                assert (body["error"] if method.streaming else body)["message"].removeprefix("etcdserver: ") in texts
 
 
 def test_tenants_of_one_listener_are_isolated(cluster, connect):
@@ -144,7 +145,7 @@ def test_a_prefix_grant_confines_every_rpc(cluster, connect):
     key, named = {"key": leader.key}, {"name": b"other", "lease": own}
     for method, fields in (
         *((method, key) for method in ("Range", "Put", "DeleteRange", "Unlock")),
-        *((method, {"key": b"mine/", "range_end": b"\0"}) for method in ("Range", "DeleteRange")),
+        *((method, {"key": b"mine/", "range_end": b"\0"}) for method in ("Range", "RangeStream", "DeleteRange")),
         ("Txn", {"compare": [{"key": b"mine/", "range_end": b"\0"}]}),
         ("Txn", {"failure": [{"request_txn": {"success": [{"request_range": key}]}}]}),
         ("Compact", {"revision": leader.rev}),
