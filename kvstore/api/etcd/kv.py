@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.api.etcd import errors, kv_requests, ordering, range_stream, read_only_txn
+from kvstore.api.etcd import deletes, errors, kv_requests, ordering, range_stream, read_only_txn
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
@@ -30,7 +30,6 @@ from kvstore.operations.etcd import (
     Ranged,
     Remove,
     Update,
-    has_writes,
     steps_of,
 )
 
@@ -118,12 +117,16 @@ class _KvService:
         kv_requests.check_size(request)
         if remove.previous and request.range_end:
             return self._delete_and_list(call, remove)
+        call = deletes.patient(call) if request.range_end else call
         return self._batcher.write(call, NestedTxn(0, [], [remove]), _remove_response)
 
     async def _delete_and_list(self, call: Call, remove: Remove) -> Message:
-        done = await self._batcher.write(call, NestedTxn(0, [], [remove]))
-        head = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=done.results[0].count)
-        return Composed(head, "prev_kvs", await _serialize(head, "prev_kvs", done.results[0].previous, call.slices()))
+        done, previous = await deletes.write(self._batcher, self._ranges, call, NestedTxn(0, [], [remove]))
+        changed = done.results[0]
+        assert isinstance(changed, Changed)
+        head = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=changed.count)
+        parts = previous.get(id(remove)) or await _serialize(head, "prev_kvs", changed.previous, call.slices())
+        return Composed(head, "prev_kvs", parts)
 
     async def compact(self, call: Call, request: Message) -> Message:
         if request.revision < 0:
@@ -133,8 +136,12 @@ class _KvService:
 
     async def txn(self, call: Call, request: Message) -> Message:
         txn = kv_requests.to_txn(request)
-        if has_writes(txn):
+        kinds = set(map(type, steps_of(txn)))
+        if Update in kinds or Remove in kinds:
             kv_requests.check_size(request)
+            if Remove in kinds and deletes.ranges_deleted(txn):
+                done, previous = await deletes.write(self._batcher, self._ranges, call, txn)
+                return await self._txn_response(call, request, txn, done, previous=previous)
             return await self._txn_response(call, request, txn, await self._batcher.write(call, txn))
         serializable = all(one.request_range.serializable for one in (*request.success, *request.failure))
         if read_only_txn.reads_single_keys(txn):
@@ -160,7 +167,14 @@ class _KvService:
         raise errors.COMPACTED() if names_revision else errors.TIMED_OUT()
 
     async def _txn_response(
-        self, call: Call, request: Message, txn: NestedTxn, done: NestedDone, *, serializable: bool = False
+        self,
+        call: Call,
+        request: Message,
+        txn: NestedTxn,
+        done: NestedDone,
+        *,
+        serializable: bool = False,
+        previous: deletes.Previous | None = None,
     ) -> Message:
         """As in etcd, an operation's header holds only the revision that was current after it."""
         response = pb.TxnResponse(header=call.header(done.revision))
@@ -172,7 +186,9 @@ class _KvService:
             call.traffic.txn_steps[type(step.operation)] += 1
             part, field, items = _fill_step(step)
             part.header.revision = revision = done.revision if step.wrote else revision
-            if len(items) == len(steps) == 1:
+            if previous and id(step.operation) in previous:
+                step.keys.extend(previous[id(step.operation)])
+            elif len(items) == len(steps) == 1:
                 add_key_values(getattr(part, field), items)
             elif items:
                 slices = slices or call.slices()
@@ -184,7 +200,7 @@ class _KvService:
                 if wrote:
                     raise errors.TIMED_OUT() from error
                 raise
-        return _compose(response, iter(steps)) if slices or unread else response
+        return _compose(response, iter(steps)) if slices or unread or previous else response
 
     async def _read_separately(self, call: Call, steps: list[_Executed], revision: int, *, serializable: bool) -> None:
         async with self._ranges.budget(call, serializable=serializable) as budget:
