@@ -3,7 +3,7 @@
 A ReadIndex barrier ensures that the backup includes every write acknowledged before the request. Once a flush reaches
 that index, the data is read chunk by chunk from one LMDB read transaction. An increment needs no flush.
 
-Invariant: range, revision, data and timers come from the same applied index.
+Invariant: range, revision, data and timers come from the same applied index, at which no large delete is under way.
 Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. Keyspaces share them.
            The caller must close its backup within a bounded time.
 """
@@ -42,6 +42,7 @@ from kvstore.wire.stream import LINEARIZABLE, Refused, Results
 OPEN_MAX = 8  # so one keyspace can have four
 BARRIER_MS = 5_000
 FLUSH_SECONDS_MAX = 30.0
+DELETION_SECONDS_MAX = 20.0  # then the caller is told to retry
 
 
 class ShardBackup:
@@ -119,6 +120,7 @@ class ShardBackups:
     ) -> ShardBackup:
         """Likewise for the changes between two cuts, of which the earlier has `pin`. The range may end earlier."""
         async with self._opening(shard) as (replica, _):
+            await self._between_deletions(replica)
             state, store = replica.state, self.environment.state_store
             if not self._lives(replica) or replica.installing or state is None or state.merging is not None:
                 raise Unavailable("the replica was stopped, replaced or frozen for a merge during the backup")
@@ -198,6 +200,13 @@ class ShardBackups:
         assert isinstance(answer, Results)
         return 0 if replica.state is None else replica.state.applied_index
 
+    async def _between_deletions(self, replica: Replica) -> None:
+        try:
+            async with asyncio.timeout(DELETION_SECONDS_MAX):
+                await self._host.until(lambda: not (self._lives(replica) and _is_deleting(replica)))
+        except TimeoutError:
+            raise Unavailable("a large delete is under way in the shard") from None
+
     async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource:
         opened: list[PieceSource] = []
 
@@ -206,11 +215,12 @@ class ShardBackups:
                 raise Unavailable("the replica was stopped, removed or replaced during the backup")
             one = self._open_at(replica, barrier, start, end)
             if one is None:
-                self._host.environment.flush_wanted = True
+                self._host.environment.flush_wanted |= not _is_deleting(replica)
                 return False
             opened.append(one)
             return True
 
+        await self._between_deletions(replica)
         try:
             async with asyncio.timeout(FLUSH_SECONDS_MAX):
                 await self._host.until(reached)
@@ -219,14 +229,20 @@ class ShardBackups:
         return opened[0]
 
     def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource | None:
-        """Return None if `barrier` is not flushed yet or a flush is just completing. Raises StaleRoute."""
+        """Return None if `barrier` or a large delete is partly flushed, or a flush is completing. Raises StaleRoute."""
         store = self._host.environment.state_store
         image = store.shards().get(replica.group)
         if image is None or image.applied_index < barrier:
             return None
         meta = decode_meta(image.meta)
+        if meta.deletion is not None:
+            return None
         reader = store.open_snapshot(replica.group, *_bounds(meta.descriptor, start, end), sessions=False)
         return None if reader is None else PieceSource(reader, meta, replica.countdown.reader())
+
+
+def _is_deleting(replica: Replica) -> bool:
+    return replica.state is not None and replica.state.deletion is not None
 
 
 def _bounds(descriptor: ShardDescriptor, start: bytes, end: bytes) -> tuple[bytes, bytes]:

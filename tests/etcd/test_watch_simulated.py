@@ -28,7 +28,7 @@ def _expose_services(monkeypatch):
 class Client:
     """Implements `rpc.Stream` for the handler on one node."""
 
-    def __init__(self, world, name, **options):
+    def __init__(self, world, name, method=None, **options):
         self.node = world.cluster.machines[name].node
         self.leader, self.responses, self.batcher = True, [], Batcher()
         self.requests, self.room = asyncio.Queue(), asyncio.Event()
@@ -36,7 +36,8 @@ class Client:
         self.has_room, self.drain = self.room.is_set, self.room.wait
         self.room.set()
         self.call = Call(self.node.service, ANONYMOUS, "etcd", header, lambda: self.leader, 7_000, **options)
-        self.task = asyncio.ensure_future(watch.methods(self.batcher)[0].streaming(self.call, self))
+        self.method = method or watch.methods(self.batcher)[0]
+        self.task = asyncio.ensure_future(self.method.streaming(self.call, self))
 
     def send(self, response):
         composed = isinstance(response, Composed)
