@@ -6,9 +6,12 @@ import pytest
 
 from kvstore.api.etcd import deletes, ranges
 from kvstore.base.key_ranges import prefix_end
+from kvstore.host import upkeep
+from kvstore.node.components import NodeStores
 from kvstore.operations import Put
 from kvstore.replica import apply, maintainer
 from kvstore.state import conditional, large_delete, nested
+from kvstore.state.maintenance import Compact
 from kvstore.testing.polling import eventually
 from tests.etcd.clients import GatewayClient, GrpcClient, Refused, to_json
 from tests.etcd.servers import EtcdCluster
@@ -144,3 +147,19 @@ def test_it_waits_for_room_in_the_memtable_and_completes_without_its_caller(etcd
         assert {one.deletion.counts for one in states(etcd_cluster)} == {(0,)}
     left = etcd.call("Range", **keys)
     assert (left.count, left.header.revision) == (0, revision + 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["quota", "disk"])
+def test_it_works_when_puts_are_refused(limit, monkeypatch):
+    monkeypatch.setattr(upkeep, "FULL_DISK", Compact(2_000, 100))
+    with EtcdCluster(1) as cluster, GrpcClient(cluster.etcd_address("n1")) as client:
+        keys, revision = fill(client, b"/doomed/")
+        if limit == "quota":
+            rest(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 1})
+        else:
+            monkeypatch.setattr(NodeStores, "is_full", property(lambda stores: lambda: True), raising=False)
+        eventually(lambda: client.call("Alarm").alarms)
+        done = client.call("DeleteRange", **keys)
+        assert (done.deleted, done.header.revision) == (3 * KEYS, revision + 1)
+        assert client.call("Range", **keys).count == 0

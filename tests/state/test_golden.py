@@ -36,10 +36,12 @@ from kvstore.operations import (
     TxnDone,
     encode,
 )
+from kvstore.operations.etcd import Changed, NestedDone
 from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
+from kvstore.state.deletion import Caller, Deletion, Sweep
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Checkpoint, Compact, Configure, Expire
+from kvstore.state.maintenance import Checkpoint, Compact, Configure, DeleteMore, Expire
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
@@ -258,3 +260,27 @@ def test_transactions() -> None:
     assert machine.store.sessions(2)[first.id].hex() == (
         "019500ce000f42409201cf004e9b03474eda9c92000092930fa47468656ec393109193c400c4016d01c0"
     )
+
+
+def test_a_large_delete() -> None:
+    deletion = Deletion(
+        9,
+        Caller(b"1" * 16, 2, 10**6, b"f"),
+        NestedDone(9, True, [Changed(9, 0), Changed(9, 1)]),
+        (Sweep(b"c", b"d", 0),),
+        (Put(0, b"e", b"1"),),
+        (512, 0),
+        True,
+        (b"a",),
+        b"b",
+        600,
+        9,
+        1_000,
+    )
+    blob = bytes.fromhex(
+        "9c0994c4103131313131313131313131313131313102ce000f4240c40166941b09c392941a090090941a0901909193c40163"
+        "c401640091940100c40165c4013192cd020000c391c40161c40162cd025809cd03e8"
+    )
+    assert encode(deletion) == blob
+    assert msgspec.msgpack.decode(blob, type=Deletion) == deletion
+    assert bytes(Maintain.of(1, [DeleteMore()]).operations).hex() == "919115"

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+from itertools import count, takewhile
 
 import pytest
 from msgspec.structs import replace
@@ -23,8 +24,9 @@ from kvstore.storage.planes import TIMERS
 from tests.state.etcd_model import KEYS, LEASES, Model, random_bounds, random_range, random_txn, ranged
 from tests.state.machine import GROUP, OTHER, PREFIX, STAMP, Machine, write
 from tests.state.test_etcd import ALL, configured, read, read_all_parts, txn
-from tests.state.test_stores import load
+from tests.state.test_stores import flush, load
 from tests.storage.backends import LmdbBackend, MemoryBackend, durable
+from tests.storage.test_planes import install
 
 SETTINGS = Settings(2, 1 << 40, GIB, True, True)
 MORE = Maintain.of(1, [DeleteMore()])
@@ -229,3 +231,20 @@ def test_other_deletes_run_in_one_entry(kind):
     operation = NestedTxn(1, [], [Remove(b"k", b"l", kind == "previous"), *others])
     (done,) = machine.plain(operation) if kind == "no session" else machine.do(operation)
     assert (done.results[0].count, read(machine, ALL).count) == (20, 0)
+
+
+async def test_a_replica_from_a_snapshot_continues_it():
+    loop, machine = asyncio.get_running_loop(), Machine()
+    with contextlib.closing(MemoryBackend(loop)) as one, contextlib.closing(MemoryBackend(loop)) as other:
+        source, target = one.state(), other.state()
+        await durable(lambda done: source.create_shard(GROUP, machine.store.images[GROUP], done))
+        machine.state = load(source)
+        activated(machine).plain(txn(*[Update(key, b"old") for key in DOOMED]))
+        await flush(source, halfway(machine).state)
+        reader = source.open_snapshot(GROUP, machine.state.descriptor.start, machine.state.descriptor.end)
+        await install(target, reader.header, list(takewhile(bool, map(reader.chunk, count()))))
+        reader.close()
+        machine.state = load(target)
+        complete(machine)
+        assert machine.do(WIPE) == [NestedDone(3, True, [Changed(3, 20)])]
+        assert [one.key for one in changes_after(machine, 2)] == DOOMED
