@@ -24,6 +24,26 @@ BUGS = (
         world=Store("etcd", ("partition-one", "partition-leader"), {"nodes": 3}),
     ),
     Bug(
+        name="etcd-half-deleted-range",
+        says="A read does not wait for a delete that takes several entries, and misses some keys at the old revision.",
+        seen="classic",
+        patches=(Edit("kvstore.state.large_delete:holds_read", "ReadChanges | ReadPin", "object"),),
+        world=Store("etcd", ("slow",), {**_BRIEF, "small_buffers": True}),
+    ),
+    Bug(
+        name="etcd-half-a-revision",
+        says="An etcd watch is sent the first part of a large delete as if it were the whole revision.",
+        seen="classic",
+        patches=(
+            Edit(
+                "kvstore.service.watch.catch_up:CatchUp._step",
+                "if isinstance(watcher.request, RevisionWatch):",
+                "if False:",
+            ),
+        ),
+        world=Store("etcd", (), {**_BRIEF, "small_buffers": True}),
+    ),
+    Bug(
         name="direct-write-sent-anew",
         says="When `SyncClient` loses the response to a direct write, it retries outside the write's session.",
         seen="classic",

@@ -13,12 +13,19 @@ SMALL = {
     "kvstore.service.watch.recent.BYTES_MAX": 4_000,
     "kvstore.state.history_reads.READ_BYTES_MAX": 16_000,
 }
+SMALL_DELETES = {
+    "kvstore.state.nested.SPREAD_KEYS": 1,
+    "kvstore.state.large_delete.STEP_KEYS": 1,
+    "kvstore.state.history_reads.PART_COST_BYTES": 1 << 30,
+    "kvstore.api.etcd.watch_events.RESPONSE_BYTES": 100,
+}
+"""An etcd delete of a few keys takes an entry for each, and watchers read each key separately."""
 
 
 @contextmanager
-def small_buffers() -> Iterator[None]:
+def small_buffers(*, deletes: bool = False) -> Iterator[None]:
     """Slow readers then run out of credit, and catch up from history in several pages."""
     with ExitStack() as stack:
-        for name, value in SMALL.items():
+        for name, value in (SMALL | SMALL_DELETES if deletes else SMALL).items():
             stack.enter_context(patch(name, value))
         yield

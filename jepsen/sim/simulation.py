@@ -74,7 +74,8 @@ class Result:
 
 def run_plan(plan: Plan) -> Result:
     """Run to completion. Failures of the store are returned, not raised."""
-    buffers = small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext()
+    deletes = "etcd" in plan.swarm.workloads
+    buffers = small_buffers(deletes=deletes) if plan.swarm.small_buffers else contextlib.nullcontext()
     with deferred_collection(), seeded_entropy(plan.rng("entropy")), buffers:
         return Simulation(plan).run()
 

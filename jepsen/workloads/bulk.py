@@ -100,7 +100,7 @@ class Bulk:
         return await _successes(self._etcd.scan("bulk/") for _ in range(3))
 
     async def etcd_clear(self, part: str) -> int:
-        return await self._etcd.delete_prefix(part)
+        return (await self._etcd.delete_prefix(part))[1]
 
     async def backup(self, part: str) -> int:
         size = 0

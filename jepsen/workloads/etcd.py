@@ -1,4 +1,4 @@
-"""The etcd API as Kubernetes uses it: conditional writes, paged lists, watches, leased keys and compaction.
+"""The etcd API as Kubernetes uses it: conditional writes, paged lists, watches, leases, range deletes, compaction.
 
 etcd_check.py describes the results.
 """
@@ -28,7 +28,7 @@ PAST_REVISIONS = 30
 READY_SECONDS_MAX = 60.0
 DRAIN_SECONDS_MAX = 30.0
 DRAIN_PAUSE_SECONDS = 0.25
-SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 4, "lease": 2}
+SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 4, "lease": 2, "clear": 3}
 
 
 class Etcd(Workload):
@@ -54,7 +54,8 @@ class Etcd(Workload):
         self.exits.callback(self._client.close)
         await self._client.wait_ready(READY_SECONDS_MAX)
         self._watchers = [
-            EtcdWatcher(self._client, prefix, 2, random.Random(self.rng.random())) for prefix in (ROOT, OBJECTS)
+            EtcdWatcher(self._client, prefix, 2, random.Random(self.rng.random()))
+            for prefix in (ROOT, OBJECTS, f"{OBJECTS}{KEYS - 1}")
         ]
         for watcher in self._watchers:
             self.in_background(watcher.run())
@@ -65,6 +66,8 @@ class Etcd(Workload):
         kind, key = rng.choices(list(SHARES), list(SHARES.values()))[0], f"{OBJECTS}{rng.randrange(KEYS)}"
         if kind == "scan":
             return Op(kind, None, rng.random() < 0.3)
+        if kind == "clear":
+            return Op(kind)
         if kind == "compact":
             return Op(kind, None, rng.randrange(PAST_REVISIONS))
         if kind == "lease":
@@ -85,6 +88,11 @@ class Etcd(Workload):
             past = max(1, self._revision - self.rng.randrange(PAST_REVISIONS)) if op.value else 0
             revision, records = await self._client.scan(OBJECTS, PAGE_KEYS, past)
             return [revision, [list(one) for one in records]]
+        if op.f == "clear":
+            revision, deleted = await self._client.delete_prefix(OBJECTS)
+            self._cache.clear()
+            self._revision = max(self._revision, revision)
+            return [revision, deleted]
         if op.f == "compact":
             revision = max(1, self._revision - op.value)
             self._compacted = max(self._compacted, revision)
@@ -150,6 +158,7 @@ class Etcd(Workload):
         segments = [row for _, output in results(history, "drain") for rows in output[4] for row in rows]
         numbers: dict[str, object] = {
             "writes": sum(output[1] for _, output in results(history, *WRITES)),
+            "cleared": sum(output[1] for _, output in results(history, "clear")),
             "watches": len(segments),
             "events": sum(len(row[3]) for row in segments),
             "compacted_watches": sum(bool(row[4]) for row in segments),

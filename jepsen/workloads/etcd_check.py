@@ -5,6 +5,7 @@
     delete   key                        the same
     read     key                        [revision, records]
     scan           whether in the past  [revision, records]
+    clear                               [revision, number of objects deleted]
     lease                               as in lease_check.py
     drain                               [revision, records, leases, highest compaction requested, segments by watcher]
 
@@ -78,6 +79,7 @@ class Changes:
         for key, revision in sorted(self.records):
             self._revisions.setdefault(key, []).append(revision)
             self._keys.setdefault(revision, []).append(key)
+        self._whole = self._keys.keys() - _partly_seen(history)  # the revisions of which all changes are known
 
     def keys(self, prefix: str) -> list[str]:
         return [key for key in self._revisions if key.startswith(prefix)]
@@ -94,7 +96,7 @@ class Changes:
         if claimed:
             wrong = claimed != last.revision
         else:  # an unknown revision may have deleted it
-            wrong = last.value is not None and all(one in self._keys for one in range(last.revision, revision + 1))
+            wrong = last.value is not None and all(one in self._whole for one in range(last.revision, revision + 1))
         return f"{key} had mod_revision {claimed} at revision {revision}, but it was {last}" if wrong else None
 
     def shared_revisions(self) -> Iterator[Complaint]:
@@ -103,6 +105,15 @@ class Changes:
             found = [self.records[key, revision] for key in keys]
             if len(found) > 1 and any(record.value is not None for record, _ in found):
                 yield Complaint(f"revision {revision} was given to changes of {keys}", [one for _, one in found])
+
+
+def _partly_seen(history: History) -> set[int]:
+    """The revisions of deletions that only a watcher of some objects reported. They may have deleted others too."""
+    seen: dict[bool, set[int]] = {False: set(), True: set()}
+    for _, output in results(history, "drain"):
+        for segment in (Segment.decode(row) for rows in output[4] for row in rows):
+            seen[OBJECTS.startswith(segment.prefix)] |= {new.revision for new, _ in segment.events if new.value is None}
+    return seen[False] - seen[True]
 
 
 def _records(one: Operation, output: Any) -> Iterator[Record]:
@@ -119,6 +130,7 @@ def check_etcd(history: History) -> Iterator[Complaint]:
     yield from _real_time(history)
     yield from _origins(history, changes)
     yield from check_lives(history)
+    yield from _clears(history, changes)
     for one, output in results(history, *WRITES, "read", "scan", "drain"):
         yield from (Complaint(f"the {one.f} at line {one.line} {why}", [one]) for why in _result(one, output, changes))
     for drain, (revision, records, leases, compacted, watchers) in results(history, "drain"):
@@ -132,7 +144,7 @@ def check_etcd(history: History) -> Iterator[Complaint]:
 
 def _real_time(history: History) -> Iterator[Complaint]:
     """A revision is at least that of every operation that returned before the call, and a write's is higher."""
-    current = [pair for pair in results(history, *WRITES, "read", "scan") if pair[0].input is not True]
+    current = [pair for pair in results(history, *WRITES, "read", "scan", "clear") if pair[0].input is not True]
     returned = sorted(current, key=lambda pair: pair[0].ret, reverse=True)
     highest, witness = 0, None
     for one, output in sorted(current, key=lambda pair: pair[0].call):
@@ -140,9 +152,23 @@ def _real_time(history: History) -> Iterator[Complaint]:
             earlier, (revision, *_) = returned.pop()
             if revision > highest:
                 highest, witness = revision, earlier
-        if witness is not None and output[0] < highest + (one.f in WRITES and output[1]):
+        if witness is not None and output[0] < highest + (one.f in (*WRITES, "clear") and bool(output[1])):
             text = f"the {one.f} at line {one.line} returned revision {output[0]} after revision {highest} was returned"
             yield Complaint(text, [witness, one])
+
+
+def _clears(history: History, changes: Changes) -> Iterator[Complaint]:
+    """A range delete leaves no object at its revision, and a watcher of all objects gets all its events or none."""
+    segments = [Segment.decode(row) for _, output in results(history, "drain") for rows in output[4] for row in rows]
+    for one, (revision, deleted) in results(history, "clear"):
+        name = f"the clear at line {one.line}"
+        for key in changes.keys(OBJECTS):
+            if why := changes.contradiction(key, revision, 0):
+                yield Complaint(f"{name} shows that {why}", [one])
+        for segment in segments:
+            covers = deleted and OBJECTS.startswith(segment.prefix) and segment.first <= revision <= segment.reached
+            if covers and (events := sum(new.revision == revision for new, _ in segment.events)) != deleted:
+                yield Complaint(f"{name} deleted {deleted} keys, but a watch delivered {events} events", [one])
 
 
 def _origins(history: History, changes: Changes) -> Iterator[Complaint]:

@@ -151,9 +151,10 @@ class EtcdClient:
             txn.success.add(request_put=pb.PutRequest(key=key.encode(), value=value.encode()))
         await self._ask("KV/Txn", txn, pb.TxnResponse)
 
-    async def delete_prefix(self, prefix: str) -> int:
-        request = pb.DeleteRangeRequest(**_span(prefix))
-        return int((await self._ask("KV/DeleteRange", request, pb.DeleteRangeResponse)).deleted)
+    async def delete_prefix(self, prefix: str) -> tuple[int, int]:
+        """The revision, and the number of keys."""
+        response = await self._ask("KV/DeleteRange", pb.DeleteRangeRequest(**_span(prefix)), pb.DeleteRangeResponse)
+        return response.header.revision, response.deleted
 
     async def compact(self, revision: int) -> None:
         await self._ask("KV/Compact", pb.CompactionRequest(revision=revision), pb.CompactionResponse)
@@ -194,10 +195,11 @@ class EtcdWatcher:
     async def watch(self, enough: Callable[[], bool]) -> None:
         """Add one segment. Raises KVError."""
         create = pb.WatchCreateRequest(**_span(self._prefix), start_revision=self.reached + 1, prev_kv=True)
+        create.fragment = self._rng.random() < 0.5
         async with self._client.stream("Watch/Watch", None) as call:
             call.send(pb.WatchRequest(create_request=create).SerializeToString())
             self.segments.append(Segment(self._prefix, self.reached + 1, self.reached, [], 0))
-            while not enough() and self._note(await _next_response(call)):
+            while not enough() and self._note(await _next_whole(call)):
                 pass
 
     def _note(self, response: Any) -> bool:
@@ -211,6 +213,20 @@ class EtcdWatcher:
         self.segments[-1] = segment._replace(reached=self.reached, compacted=response.compact_revision)
         self.reached = max(self.reached, response.compact_revision)
         return not response.canceled
+
+
+async def _next_whole(call: GrpcCall) -> Any:
+    """Join fragments as etcd's Go client does: a cancellation discards them."""
+    response = await _next_response(call)
+    while response.fragment:
+        rest = await _next_response(call)
+        if rest.canceled:
+            return rest
+        if rest.watch_id != response.watch_id:
+            raise AssertionError("another response came between two fragments")
+        response.events.extend(rest.events)
+        response.fragment = rest.fragment
+    return response
 
 
 async def _next_response(call: GrpcCall) -> Any:

@@ -65,3 +65,12 @@ def test_correct_histories_are_valid():
 def test_a_falsified_history_is_reported(changed, complaint):
     lines = check(**changed)
     assert any(complaint in line for line in lines), lines
+
+
+def test_a_range_delete_must_be_whole():
+    def cleared(revision, deleted):
+        return check(delete=("ok", "clear", None, None, [revision, deleted]))
+
+    assert cleared(4, 1) == []
+    assert any("deleted 2 keys, but a watch delivered 1 events" in line for line in cleared(4, 2))
+    assert any("had mod_revision 0 at revision 3" in line for line in cleared(3, 0))
