@@ -14,6 +14,7 @@ from benchmarks.subjects import (
     archive,
     bystanders,
     changes,
+    deletes,
     idle,
     limits,
     overload,
@@ -51,5 +52,6 @@ SUBJECTS = {
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
     "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
+    "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }

@@ -1,0 +1,81 @@
+"""One etcd DeleteRange of many keys, with a watcher of all of them, and what it costs another keyspace.
+
+Invariant: the subject fails unless the delete takes one revision and the watcher gets every event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable
+from functools import partial
+
+from benchmarks import clusters, etcd
+from benchmarks.grpc_client import GrpcError, connect
+from benchmarks.load import Call, key_of, milliseconds, percentile
+from benchmarks.processes import SecondProcess, memory_mib
+from benchmarks.report import MISSING, Table
+from benchmarks.run import Run
+from benchmarks.subjects.bystanders import LONE_KEY, PAUSE_SECONDS
+from kvstore.api.etcd import messages as pb
+from kvstore.base.limits import KIB
+
+SAMPLE_SECONDS = 0.1
+
+
+async def measure(run: Run) -> list[Table]:
+    keys = run.size(500_000, 6_000)
+    columns = ["Response, s", "Events, s", "Peak memory by node, MiB", "Elections", "Get p99, other keyspace, ms"]
+    table = Table([f"{keys:,} keys of 1 KiB", *columns])
+    with SecondProcess() as second:
+        async with clusters.kvstore(run, etcd=["etcd", "quiet"]) as cluster:
+            await clusters.place_leaders(cluster, ["n1"])  # callers meet only if they share an event loop
+            await second.call(etcd.fill, cluster.etcd_address("n1", "etcd"), keys, os.urandom(KIB))
+            await asyncio.sleep(run.size(3, 0))  # for the last flush
+            async with connect(cluster.etcd_address("n1", "quiet")) as quiet:
+                await etcd.put(quiet, LONE_KEY)
+                beside = partial(_beside, partial(etcd.get, quiet, LONE_KEY), clusters.pids(cluster))
+                _, memory, p99 = await beside(asyncio.sleep(run.seconds(writes=False), (0.0, 0.0)))
+                table.add("Idle", MISSING, MISSING, memory, MISSING, p99)
+                terms = await clusters.elections(cluster)
+                addresses = [cluster.etcd_address(name, "etcd") for name in ("n1", "n2")]
+                seconds, memory, p99 = await beside(second.call(_delete, *addresses, keys))
+                table.add("DeleteRange", *seconds, memory, await clusters.elections(cluster) - terms, p99)
+    return [table]
+
+
+async def _beside(
+    get: Call, pids: list[int], work: Awaitable[tuple[float, float]]
+) -> tuple[tuple[float, float], str, float]:
+    """The result of `work`, and meanwhile each node's peak memory and the p99 of the gets."""
+    heavy, sampled = asyncio.ensure_future(work), 0.0
+    peaks = dict.fromkeys(pids, 0.0)
+    waits: list[float] = []
+    while not (waits and heavy.done()):
+        waits.append(await milliseconds(get()))
+        if time.perf_counter() > sampled + SAMPLE_SECONDS:
+            peaks, sampled = {pid: max(peak, memory_mib([pid])) for pid, peak in peaks.items()}, time.perf_counter()
+        await asyncio.sleep(PAUSE_SECONDS)
+    return await heavy, ", ".join(f"{peak:.0f}" for peak in peaks.values()), percentile(waits, 99)
+
+
+async def _delete(address: str, watch_address: str, keys: int) -> tuple[float, float]:
+    """Seconds until the response, and until the watcher has the events."""
+    span = {"key": key_of(0), "range_end": key_of(keys)}
+    messages: asyncio.Queue[bytes] = asyncio.Queue()
+    async with connect(address) as connection, connect(watch_address) as watcher:
+        stream = watcher.open_stream("/etcdserverpb.Watch/Watch", messages.put_nowait)
+        watcher.send(stream, pb.WatchRequest(create_request=span).SerializeToString())
+        before = pb.WatchResponse.FromString(await messages.get()).header.revision
+        began = time.perf_counter()
+        request = pb.DeleteRangeRequest(**span).SerializeToString()
+        response = pb.DeleteRangeResponse.FromString(await connection.call("/etcdserverpb.KV/DeleteRange", request))
+        answered = time.perf_counter() - began
+        async with asyncio.timeout(clusters.TIMEOUT_SECONDS):
+            data = await messages.get()
+        delivered = time.perf_counter() - began
+    found = response.header.revision, response.deleted, len(pb.WatchResponse.FromString(data).events)
+    if found != (before + 1, keys, keys):
+        raise GrpcError(f"the revision, deleted keys and events were {found}")
+    return answered, delivered
