@@ -215,6 +215,7 @@ async def _changes(call: Call, start: bytes, after: int) -> ChangePage | None:
 @asynccontextmanager
 async def _converter(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Run `from_backup`. Raises RpcError if it ends early, and OSError if it cannot start."""
+    arguments = __version__, str(folder), str(free_bytes_wanted(folder))
     ours, theirs = socket.socketpair()
     with ours, theirs:
         for end in (ours, theirs):
@@ -222,17 +223,9 @@ async def _converter(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, 
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
         # Unlike the event loop's own subprocesses, this does not copy the node's page tables.
         child = subprocess.Popen(  # noqa: ASYNC220
-            [
-                sys.executable,
-                "-P",
-                "-m",
-                from_backup.__name__,
-                __version__,
-                str(folder),
-                str(free_bytes_wanted(folder)),
-            ],
-            stdin=theirs,
-            stdout=theirs,
+            [sys.executable, "-P", "-m", from_backup.__name__, *arguments],
+            stdin=theirs.fileno(),
+            stdout=theirs.fileno(),
             env=environment(os.environ) | {"PYTHONPATH": os.pathsep.join(sys.path)},
             process_group=0,  # a terminal's signals are for the node
         )
