@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -24,7 +24,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.api.etcd.watch_divided import Selection, WholeResponses, fragments
+from kvstore.api.etcd.watch_divided import LargeResponses, Selection
 from kvstore.api.etcd.watch_events import Frames
 from kvstore.api.etcd.watch_sink import EtcdWatch
 from kvstore.base.errors import Compacted, KVError, Overloaded, Retry, Unauthenticated
@@ -53,10 +53,10 @@ _Answer = Callable[[], Awaitable[None]]
 
 
 def methods(batcher: Batcher) -> list[Method]:
-    frames, whole = Frames(), WholeResponses()
+    frames, large = Frames(), LargeResponses()
 
     async def watch(call: Call, stream: Stream) -> None:
-        await WatchStream(call, stream, batcher, frames, whole).run()
+        await WatchStream(call, stream, batcher, frames, large).run()
 
     return [Method("/etcdserverpb.Watch/Watch", ("watch",), pb.WatchRequest, streaming=watch)]
 
@@ -64,13 +64,13 @@ def methods(batcher: Batcher) -> list[Method]:
 class WatchStream:
     """Implements `watch_sink.Owner`."""
 
-    def __init__(self, call: Call, stream: Stream, batcher: Batcher, frames: Frames, whole: WholeResponses) -> None:
+    def __init__(self, call: Call, stream: Stream, batcher: Batcher, frames: Frames, large: LargeResponses) -> None:
         self.frames = frames
         self._call = call
         self._stream = stream
         self._batcher = batcher
-        self._whole = whole
-        self._large = asyncio.Lock()  # held while a watch is sent a divided revision
+        self._large = large
+        self._dividing = asyncio.Lock()  # held while a watch is sent a divided revision
         self._fragmented: EtcdWatch | None = None  # the watch whose last fragment is still to come
         self._unfragmented = asyncio.Event()
         self._postponed: list[Message] = []  # until then: only what was already under way
@@ -243,7 +243,7 @@ class WatchStream:
         """Send the revision to a watch that has no watcher, and open one after it."""
         watch.advance(revision - 1)
         try:
-            async with self._large:
+            async with self._dividing:
                 await self._stream.drain()
                 if revision >= watch.first and self._is_open(watch):
                     wanted = watch.selection(revision)
@@ -267,7 +267,7 @@ class WatchStream:
         return page
 
     async def _send_whole(self, watch: EtcdWatch, wanted: Selection) -> None:
-        async with self._whole.holding(self._call, self._read_changes, wanted) as events:
+        async with self._large.whole(self._call, self._read_changes, wanted) as events:
             if events is None:
                 # Clients list again, or resume at `compact_revision`, which must therefore be past this revision.
                 self._end(watch, compact_revision=wanted.revision + 1, cancel_reason=REVISION_TOO_LARGE)
@@ -277,15 +277,15 @@ class WatchStream:
                 await self._stream.drain()
 
     async def _send_fragments(self, watch: EtcdWatch, wanted: Selection) -> None:
-        async with aclosing(fragments(self._call, self._read_changes, wanted)) as found:
-            async for events, more in found:
+        rest: Selection | None = wanted
+        while rest is not None and self._is_open(watch):
+            events, rest = await self._large.fragment(self._call, self._read_changes, rest)
+            if events:
+                self._send_events(watch, wanted.revision, events, more=rest is not None)
+            if rest is not None:
+                self._fragmented = watch
+                self._unfragmented.clear()
                 await self._stream.drain()
-                if not self._is_open(watch):
-                    return
-                self._send_events(watch, wanted.revision, events, more=more)
-                if more:
-                    self._fragmented = watch
-                    self._unfragmented.clear()
 
     def _send_events(self, watch: EtcdWatch, revision: int, events: list[bytes], *, more: bool) -> None:
         if self._is_open(watch) and not self._failed.done():

@@ -5,6 +5,7 @@ they resume after the revision of the last event that they received.
 
 Invariant: a watch gets the whole revision or ends as compacted. Fragments without a last one count for nothing.
 Invariant: the large responses that are being built or wait for their readers share HELD_BYTES_MAX.
+Invariant: between two fragments, a watch keeps only a key.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from kvstore.operations import ChangePage, ReadChanges
 
 WHOLE_BYTES_MAX = 64 * MIB  # half of what an HTTP/2 connection may buffer
 HELD_BYTES_MAX = 192 * MIB  # half of what all connections may buffer
+FRAGMENTS_MAX = 4  # under construction for one keyspace
 WAIT_SECONDS_MAX = 30.0  # for any reader to take its response
 POLL_SECONDS = 0.05
 EVENTS_PER_STEP = 128
@@ -40,8 +42,8 @@ class Selection(NamedTuple):
     options: Options
 
 
-async def _pieces(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[bytes]:
-    """The serialized events, a few at a time. Raises RpcError."""
+async def _pieces(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[tuple[bytes, bytes]]:
+    """The serialized events, a few at a time, each with its first key. Raises RpcError."""
     revision, start, end, options = wanted
     slices = call.slices()
     while True:
@@ -51,38 +53,38 @@ async def _pieces(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[b
         for first in range(0, len(part.changes), EVENTS_PER_STEP):
             changes = [one for one in part.changes[first : first + EVENTS_PER_STEP] if one.revision == revision]
             if piece := encode_events(changes, options):
-                yield piece
+                yield changes[0].key, piece
             await slices.pause()
         if part.end == end:
             return
         start = part.end
 
 
-async def fragments(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[tuple[list[bytes], bool]]:
-    """The events of each fragment, and whether another follows. Raises RpcError."""
-    fragment: list[bytes] = []
-    size = 0
-    async with aclosing(_pieces(call, read, wanted)) as pieces:
-        async for piece in pieces:
-            if fragment and size + len(piece) > watch_events.RESPONSE_BYTES:
-                yield fragment, True
-                fragment, size = [], 0
-            fragment.append(piece)
-            size += len(piece)
-    if fragment:
-        yield fragment, False
+class LargeResponses:
+    """Builds the responses of all streams of a node."""
 
-
-class WholeResponses:
     def __init__(self) -> None:
+        self._builders: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._held = Shares(HELD_BYTES_MAX)
         self._released_at = 0.0
         self._waiting = 0
         self._last: tuple[object, list[bytes] | None] | None = None  # kept while watches wait, which often want it too
 
+    async def fragment(self, call: Call, read: Read, wanted: Selection) -> tuple[list[bytes], Selection | None]:
+        """The first events, and what remains if there are more. Raises RpcError."""
+        events: list[bytes] = []
+        size = 0
+        builders = self._builders.setdefault(call.keyspace, asyncio.Semaphore(FRAGMENTS_MAX))
+        async with builders, aclosing(_pieces(call, read, wanted)) as pieces:
+            async for key, piece in pieces:
+                if (size := size + len(piece)) > watch_events.RESPONSE_BYTES and events:
+                    return events, wanted._replace(start=key)
+                events.append(piece)
+        return events, None
+
     @asynccontextmanager
-    async def holding(self, call: Call, read: Read, wanted: Selection) -> AsyncIterator[list[bytes] | None]:
+    async def whole(self, call: Call, read: Read, wanted: Selection) -> AsyncIterator[list[bytes] | None]:
         """The events, or None if they exceed the limits. Leave once the reader has them. Raises RpcError."""
         loop = asyncio.get_running_loop()
         keyspace, began, size = call.keyspace, loop.time(), 0
@@ -118,7 +120,7 @@ class WholeResponses:
         self._held.add(call.keyspace, WHOLE_BYTES_MAX)
         try:
             async with aclosing(_pieces(call, read, wanted)) as pieces:
-                async for piece in pieces:
+                async for _, piece in pieces:
                     if (size := size + len(piece)) > WHOLE_BYTES_MAX:
                         break
                     events.append(piece)
