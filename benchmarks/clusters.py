@@ -138,8 +138,10 @@ async def elections(cluster: ProcessCluster) -> int:
     return sum({row["id"]: row["term"] for row in sorted(rows, key=lambda row: row["term"])}.values())
 
 
-async def fill(cluster: ProcessCluster, keys: int, value: Callable[[int], bytes] = lambda _: VALUE) -> None:
-    async with cluster.client(timeout=TIMEOUT_SECONDS) as kv:
+async def fill(
+    cluster: ProcessCluster, keys: int, value: Callable[[int], bytes] = lambda _: VALUE, **options: Any
+) -> None:
+    async with cluster.client(timeout=TIMEOUT_SECONDS, **options) as kv:
         for first in range(0, keys, 1_000):
             await put_all(kv, [(key_of(number), value(number)) for number in range(first, min(first + 1_000, keys))])
 

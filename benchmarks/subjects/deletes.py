@@ -30,8 +30,11 @@ async def measure(run: Run) -> list[Table]:
     table = Table([f"{keys:,} keys of 1 KiB", *columns])
     with SecondProcess() as second:
         async with clusters.kvstore(run, etcd=["etcd", "quiet"]) as cluster:
+            for keyspace in ("etcd", "quiet"):  # waits until the nodes have created them
+                await etcd.leader_of([cluster.etcd_address(name, keyspace) for name in cluster.nodes])
             await clusters.place_leaders(cluster, ["n1"])  # callers meet only if they share an event loop
-            await second.call(etcd.fill, cluster.etcd_address("n1", "etcd"), keys, os.urandom(KIB))
+            await second.call(asyncio.sleep, 0)  # starts the process
+            await clusters.fill(cluster, keys, lambda _: os.urandom(KIB), keyspace="etcd")
             await asyncio.sleep(run.size(3, 0))  # for the last flush
             async with connect(cluster.etcd_address("n1", "quiet")) as quiet:
                 await etcd.put(quiet, LONE_KEY)
