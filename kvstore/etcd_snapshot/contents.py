@@ -129,10 +129,9 @@ def _signed(number: int) -> int:
 
 def _revision(data: bytes, offset: int) -> int:
     if len(data) == REVISION.size or data[REVISION.size :] == pages.TOMBSTONE:
-        main: int
         main, separator, _ = REVISION.unpack_from(data)
         if separator == b"_" and main <= _INT64_MAX:
-            return main
+            return int(main)
     raise _undecodable("revision", offset)
 
 

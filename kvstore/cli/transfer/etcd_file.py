@@ -75,7 +75,7 @@ class FileSource:
         self._next_page: asyncio.Task[Page] | None = None
         self.skipped = 0
 
-    def load(self, text: TextInput, source: io.BufferedIOBase) -> None:
+    def load(self, text: TextInput, source: io.BufferedIOBase, progress: Progress) -> None:
         """Check and sort the file. Blocks."""
         with self._reading():
             self._database = database = Database(self._seekable(text, source))
@@ -83,14 +83,13 @@ class FileSource:
             try:
                 digest = database.digest()
                 with contextlib.closing(Changes(SORT_BYTES)) as changes:
-                    self._sort(changes)
+                    self._sort(changes, progress)
                     self._check_limits()
                     for block in blocks_of(self._live(newest(changes.sources())), BLOCK_BYTES, RESTORE_RECORDS_MAX):
                         self._latest.write(block)
             finally:
                 database.check_unchanged()  # which explains any other failure
         self._header = Header(contents.revision, int.from_bytes(digest))  # so that only the same file resumes
-        self._warn()
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -136,18 +135,17 @@ class FileSource:
         except OSError:
             return
 
-    def _sort(self, changes: Changes) -> None:
+    def _sort(self, changes: Changes, progress: Progress) -> None:
         prefix, pack = self._prefix, _RECORD.pack
-        with Progress("checking", unit="changes") as progress:
-            for found in self._contents.changes():
-                changes.add(
-                    [
-                        (key, pack(create, mod, version, size) if version else b"", offset, lease)
-                        for key, create, mod, version, lease, offset, size in found
-                        if key.startswith(prefix)
-                    ]
-                )
-                progress.advance(keys=len(found), position=0)
+        for found in self._contents.changes():
+            changes.add(
+                [
+                    (key, pack(create, mod, version, size) if version else b"", offset, lease)
+                    for key, create, mod, version, lease, offset, size in found
+                    if key.startswith(prefix)
+                ]
+            )
+            progress.advance(keys=len(found), position=0)
 
     def _check_limits(self) -> None:
         leases = self._contents.leases
@@ -193,7 +191,7 @@ class FileSource:
         self.skipped += 1
         note(f"{self._name}: skipped: {message}")
 
-    def _warn(self) -> None:
+    def warn(self) -> None:
         users, roles = self._contents.entries[USERS_BUCKET], self._contents.entries[ROLES_BUCKET]
         if not self._database.has_checksum:
             note(f"warning: {self._name} has no checksum, and a member's file lacks writes that are only in its log")
@@ -268,5 +266,7 @@ async def open_file(
     async with contextlib.AsyncExitStack() as stack:
         file = FileSource(name, prefix, skip_bad=skip_bad)
         stack.push_async_callback(file.close)
-        await in_daemon_thread(lambda: file.load(text, source))
+        with Progress("checking", unit="changes") as progress:  # here, so that Ctrl-C restores the terminal
+            await in_daemon_thread(lambda: file.load(text, source, progress))
+        file.warn()
         yield file
