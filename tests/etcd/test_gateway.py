@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import fnmatch
 import http.client
 import json
 import re
@@ -200,12 +201,17 @@ def test_unsupported_rpcs_name_real_commands(address):
 
 def test_documentation_lists_every_rpc():
     text = (Path(__file__).parents[2] / "docs/etcd.md").read_text().partition("\n## RPCs\n")[2]
-    rows = {name: cells for name, *cells in re.findall(r"^\| `(\w+/\w+)` \|(.*)\| (.*) \|$", text, re.MULTILINE)}
+    rows = re.findall(r"^\| `(\w+/\w+\*?)` \|(.*)\| (.*) \|$", text, re.MULTILINE)
     methods = {method.path.rpartition(".")[2]: method for method in all_methods()}
-    assert rows.keys() == methods.keys()
-    for name, (routes, support) in rows.items():
-        assert tuple(re.findall("`(.*?)`", routes)) == methods[name].routes
-        if name in REPLACEMENTS:
-            assert support == f"No: `{REPLACEMENTS[name][1]}`"
-        else:
-            assert support == ("Yes, without credentials" if methods[name].public else "Yes")
+    for pattern, routes, support in rows:
+        names, listed = fnmatch.filter(methods, pattern), re.findall("`(.*?)`", routes)
+        assert names, pattern
+        for name in names:
+            method = methods.pop(name)
+            assert all(fnmatch.fnmatch(*pair) for pair in zip(method.routes, listed, strict=True)), name
+            if name in REPLACEMENTS:
+                command = REPLACEMENTS[name][1]
+                assert support == f"No: `{command if name == pattern else command.rpartition(' ')[0]}`"
+            else:
+                assert support == ("Yes, without credentials" if method.public else "Yes")
+    assert not methods
