@@ -66,6 +66,7 @@ nav:
       - backup.md
       - archive.md
       - import-export.md
+      - etcd-migration.md
       - alerts.md
       - failures.md
       - consistency-check.md

@@ -26,7 +26,7 @@ ON_THREE_NODES = {
     f"{name}.md" for name in ["README", "tutorial", "concepts", "client", "watch", "leases", "http", "failures"]
 }
 # Their shell samples install, configure or start a cluster.
-OWN_CLUSTER = {"etcd.md", "installing.md", "keyspaces.md", "security.md"}
+OWN_CLUSTER = {"etcd.md", "etcd-migration.md", "installing.md", "keyspaces.md", "security.md"}
 GUIDES = ("workflows.md", "workers.md", "queues.md", "recipes.md", "transactions.md", "testing-applications.md")
 ROOT_TOKEN = "r" * 32
 STORED = {
