@@ -22,7 +22,7 @@ import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
+from kvstore.base.limits import KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.versions import SINCE, Feature
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -41,7 +41,8 @@ from kvstore.operations.imports import Action, ImportStep
 from kvstore.operations.leases import LEASE_PAGE_MAX
 
 ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
-BATCH_BYTES = 1 * MIB
+BATCH_BYTES = 256 * KIB  # a node applies a batch without yielding; this takes it about a millisecond
+BATCH_RECORDS = 250
 REQUEST_SECONDS = 30.0
 PATIENCE_SECONDS = 60.0  # how long one step is repeated
 RETRY_SECONDS = 0.2
@@ -214,7 +215,7 @@ def _batches(keys: list[SourceKey]) -> Iterator[list[SourceKey]]:
             message = f"the key that starts with {readable(one.key[:80])} has {len(one.key):,} bytes"
             raise CommandFailed("TOO_LARGE", f"{message}; at most {LONG_KEY_BYTES_MAX:,} are allowed")
         added = len(one.key) + len(one.value)
-        if batch and (size + added > BATCH_BYTES or len(batch) == RESTORE_RECORDS_MAX):
+        if batch and (size + added > BATCH_BYTES or len(batch) == BATCH_RECORDS):
             yield batch
             batch, size = [], 0
         batch.append(one)
