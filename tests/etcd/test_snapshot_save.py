@@ -182,6 +182,8 @@ def test_snapshots_are_limited_and_end_with_their_calls(monkeypatch):
             save(client)
         client.call("DeleteRange", key=b"large/30", range_end=b"large/36")
         assert len(save(client)) > 30_000_000  # this much is sorted in memory
+        assert client.call("DeleteRange", **ALL).deleted == 30  # a revision that history stores divided
+        assert save(client).count(b"large/") == 30
 
 
 def test_a_snapshot_needs_the_whole_keyspace_until_its_end(tmp_path):
