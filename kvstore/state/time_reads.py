@@ -30,11 +30,11 @@ from kvstore.operations.past import (
 )
 from kvstore.operations.snapshots import PageAt
 from kvstore.state.apply import Executor
-from kvstore.state.change_log import INDEX, PART, Divided, decode_block, is_note, plain
+from kvstore.state.change_log import INDEX, Divided, decode_block, is_note, plain
 from kvstore.state.history import History, Span
 from kvstore.state.history_reads import CHANGE_COST_BYTES, SEARCH_DISCOUNT, HistoryReader
 from kvstore.state.past_scan import overlay_at, page_at
-from kvstore.storage.planes import block_bounds, block_key
+from kvstore.storage.planes import block_bounds
 from kvstore.storage.protocol import Record
 
 NOT_TIMED: Final = Failure(
@@ -117,8 +117,6 @@ class TimeReader(HistoryReader):
             return None
         pairs, _ = self._store.scan(*block_bounds(span.origin, revision, span.upto), limit=1, bytes_max=1)
         self.value_bytes += sum([len(block.value) for _, block in pairs])
-        if pairs and (part := pairs[0][1]).version == PART:  # only the index has the revision's timestamp
-            return self._store.get(block_key(span.origin, part.mod_revision))
         return pairs[0][1] if pairs else None
 
     def _list(self, read: RangeHistory, bounds: tuple[bytes, bytes]) -> RangeChanges:
