@@ -190,7 +190,7 @@ def test_large_values_are_refused_before_they_exceed_history_or_a_response(monke
 
 def test_validation_bounds_depth_and_size():
     deepest = txn(Update(b"k", b""))
-    for _ in range(127):
+    for _ in range(128):
         deepest = txn(deepest)
     machine = configured()
     results = machine.do(*decode_mutations(encode([deepest]), Limits()))
