@@ -198,7 +198,9 @@ def test_limits_are_checked_first_and_can_be_skipped(cluster, ctl, saved, monkey
 
 def test_a_key_whose_lease_is_missing_is_kept(cluster, ctl, saved, tmp_path):
     data = saved.snapshot.read_bytes()[: -pages.HASH_BYTES].replace(bytes(100) + b"\x30\x04", bytes(100) + b"\x30\x09")
-    assert "the leases of 1 key are missing" in ctl("import", written(tmp_path, data), "--keyspace", "orphan").stderr
+    result = ctl("import", written(tmp_path, data), "--keyspace", "orphan")
+    assert "the leases of 1 key are missing" in result.stderr
+    assert " 3 leases " in result.stdout
     assert records(cluster, "orphan") == expected_records(saved)
 
 
