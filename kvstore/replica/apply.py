@@ -56,11 +56,12 @@ class Applier:
         committed, environment, held = replica.committed, replica.environment, False
         try:
             while committed:
-                large = len(committed[0].data) > LARGE_ENTRY_BYTES
+                deleting = replica.state is not None and replica.state.deletion is not None
+                large = deleting or len(committed[0].data) > LARGE_ENTRY_BYTES  # a delete's entries are short but slow
                 if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
                     environment.work.behind[replica.group] = None
                     break
-                if replica.state is not None and replica.state.deletion is not None and _awaits_flush(replica):
+                if deleting and _awaits_flush(replica):
                     break
                 began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, committed[0]):

@@ -23,7 +23,6 @@ from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
 FULL_DISK = Compact(FULL_DISK_HISTORY_MS, MIB)
-DELETES_PENDING_MAX = 2  # one is applied while the other commits; more would delay other shards' requests
 DELETE_MEMTABLE_BYTES_MAX = MEMTABLE_BYTES_MAX * 3 // 4  # below the size at which any write is refused
 
 
@@ -66,10 +65,12 @@ class Maintainer:
         self._proposals.add(request)
 
     def continue_delete(self, state: ShardState) -> None:
-        """Stage the next steps of the shard's large delete, unless they have to wait for a flush."""
-        if self._environment.state_store.table_bytes <= DELETE_MEMTABLE_BYTES_MAX:
-            for _ in range(DELETES_PENDING_MAX - self.pending(DeleteMore)):
-                self.stage(state, DeleteMore())
+        """Stage the next step of the shard's large delete, unless it has to wait for a flush.
+
+        One at a time: the event loop serves other shards while a step commits.
+        """
+        if not self.pending(DeleteMore) and self._environment.state_store.table_bytes <= DELETE_MEMTABLE_BYTES_MAX:
+            self.stage(state, DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard or update its settings, if needed. Return whether that staged a step."""
