@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.api.http import server
+from kvstore.api.http.sockets import reset
 from kvstore.base.errors import CODES, ERRORS, Code
 from kvstore.operations import Failure
 from kvstore.testing.polling import until
@@ -279,6 +280,7 @@ async def test_a_client_that_left_is_not_answered(api: Served) -> None:
     async with line(api) as connection:
         connection.send("PUT", "/v1/kv/default/k", body=b"v")
         await until(lambda: api.router.held)
+        reset(connection.writer.transport)  # an orderly close looks like a half-close, which is answered
     await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0, seconds=WAIT_SECONDS)
     api.router.release()
     assert api.router.state.data[b"k"].value == b"v"
