@@ -522,7 +522,7 @@ class FakeTenants:
         return {**self._limits, "used_bytes": 2_048, "operations_per_second": 12.0, "refused_per_second": 0.0}
 
     async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
-        self._limits.update(changes)
+        self._limits.update({key: value for key, value in changes.items() if key != "disarm"})  # not a setting
         return {"name": name, "number": 1, **self._limits}
 
 
