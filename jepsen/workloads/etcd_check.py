@@ -216,6 +216,8 @@ def check_watcher(segments: Sequence[Segment], changes: Changes, end: int, compa
         for key, revision in sorted(due ^ set(delivered))[:1]:
             yield f"{name} {'missed' if (key, revision) in due else 'delivered'} the change of {key} at {revision}"
         for new, old in segment.events:
+            if old is None and new.revision == segment.first <= compacted:
+                continue  # as in etcd, a watch from the compaction revision gets no compacted value
             if why := changes.contradiction(new.key, new.revision - 1, old.revision if old else 0):
                 yield f"a prev_kv of {name} shows that {why}"
             elif new.value is not None and new.version != (old.version if old else 0) + 1:

@@ -67,6 +67,12 @@ def test_a_falsified_history_is_reported(changed, complaint):
     assert any(complaint in line for line in lines), lines
 
 
+def test_only_a_watch_from_a_compacted_revision_may_lack_a_previous_value():
+    segment = [ROOT, 4, 4, [[DELETED, None]], 0]
+    assert check(drain=drain(segment, compacted=4)) == []
+    assert any("a prev_kv" in line for line in check(drain=drain(segment, compacted=3)))
+
+
 def test_a_range_delete_must_be_whole():
     def cleared(revision, deleted):
         return check(delete=("ok", "clear", None, None, [revision, deleted]))
