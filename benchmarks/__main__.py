@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import etcd, report
+from benchmarks import etcd, h2load, report
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects import SUBJECTS, Subject
 
@@ -58,6 +58,8 @@ def refusal(options: argparse.Namespace) -> str | None:
         return f"unknown subject {unknown[0]!r}: choose from {', '.join(SUBJECTS)}"
     if ("regression" in options.subjects) != bool(options.against):
         return "the subject regression and --against need each other"
+    if (needing := [name for name in options.subjects if SUBJECTS[name].uses_h2load]) and not h2load.installed():
+        return f"{needing[0]} needs h2load on PATH: install the package {h2load.PACKAGE}, or name other subjects"
     folder = options.folder or Path(tempfile.gettempdir())
     if not folder.is_dir():
         return f"{folder} is not a directory"

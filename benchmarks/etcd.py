@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import re
 import shutil
 import subprocess
@@ -23,8 +22,6 @@ PUT, RANGE, TXN = (f"/etcdserverpb.KV/{name}" for name in ("Put", "Range", "Txn"
 CALLERS_PER_CONNECTION = 32
 FILL_CONNECTIONS, FILL_BYTES = 8, 15_000  # a transaction fits in one frame
 READY_SECONDS_MAX = 60.0
-
-_fresh_keys = (b"object:%012d" % number for number in itertools.count())
 
 
 def version() -> str | None:
@@ -124,28 +121,7 @@ async def fill(address: str, keys: int, value: bytes = VALUE) -> None:
     await asyncio.gather(*(filler() for _ in range(FILL_CONNECTIONS)))
 
 
-def _updates(connection: Connection) -> Call:
-    """Update one key as Kubernetes does: put if its revision is unchanged, otherwise read it."""
-    key, revision = next(_fresh_keys), 0
-
-    async def update() -> None:
-        nonlocal revision
-        request = pb.TxnRequest(
-            compare=[{"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": revision}],
-            success=[{"request_put": {"key": key, "value": VALUE}}],
-            failure=[{"request_range": {"key": key}}],
-        )
-        response = pb.TxnResponse.FromString(await connection.call(TXN, request.SerializeToString()))
-        if not response.succeeded:
-            raise GrpcError("an uncontended transaction failed its comparison")
-        revision = response.header.revision
-
-    return update
-
-
 def _call(connection: Connection, workload: str, keys: Iterator[bytes]) -> Call:
-    if workload == "txn":
-        return _updates(connection)
     if workload == "put":
         return lambda: put(connection, next(keys))
     return lambda: get(connection, next(keys))

@@ -15,6 +15,7 @@ from benchmarks.subjects import (
     bystanders,
     changes,
     deletes,
+    etcd_api,
     idle,
     limits,
     overload,
@@ -32,12 +33,15 @@ class Subject:
     seconds: int  # of a full run on two idle cores
     about: str
     uses_etcd: bool = False
+    uses_h2load: bool = False
     new_loop: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
 
 
 SUBJECTS = {
     "native": Subject(throughput.native, 100, "puts and gets beside etcd", uses_etcd=True),
-    "etcd-api": Subject(throughput.etcd_api, 150, "the same gRPC requests to both stores", uses_etcd=True),
+    "etcd-api": Subject(
+        etcd_api.measure, 165, "the same gRPC requests to both stores", uses_etcd=True, uses_h2load=True
+    ),
     "scale": Subject(throughput.scale, 115, "more shards, nodes and clients"),
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
     "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),

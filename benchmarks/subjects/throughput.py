@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import product
 from pathlib import Path
 
 from benchmarks import clusters, etcd, load
-from benchmarks.grpc_client import GrpcError, connect
-from benchmarks.load import Sample, key_of
+from benchmarks.load import Sample
 from benchmarks.processes import output_of
-from benchmarks.report import BESIDE_ETCD, Table, middle, ratio
+from benchmarks.report import Table, middle, ratio
 from benchmarks.run import ROOT, Run
-from kvstore.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 from kvstore.testing.secure import secure_flags
 
 CALLERS = 256
 WORKLOADS = "get", "put"  # reads first, because writes leave background work behind
 LOADS = list(product(WORKLOADS, (1, CALLERS)))
-PAGE_KEYS = 500
 
 
 def _label(workload: str, callers: int) -> str:
@@ -43,43 +39,6 @@ async def native(run: Run) -> list[Table]:
                 sides["etcd"] = partial(etcd.sample, other.addresses, other.pids, workload, callers, run.keys, seconds)
             table.add_load(_label(workload, callers), *(await run.alternate(sides)).values())
     return [table]
-
-
-async def etcd_api(run: Run) -> list[Table]:
-    table, lists = Table.of_loads("kvstore", "etcd"), Table(BESIDE_ETCD)
-    async with clusters.both_stores(run, etcd=["etcd"]) as (cluster, other):
-        stores = {"kvstore": ([cluster.etcd_address(name) for name in cluster.nodes], clusters.pids(cluster))}
-        if other:
-            stores["etcd"] = other.addresses, other.pids
-        for addresses, _ in stores.values():
-            await etcd.fill(await etcd.leader_of(addresses), run.keys)
-        times = await run.alternate({name: partial(_list, store[0], run.keys) for name, store in stores.items()})
-        lists.add_beside_etcd(f"List {run.keys:,} keys in pages of {PAGE_KEYS}, s", times)
-        for workload, callers in [*LOADS, ("txn", 64)]:
-            seconds = run.seconds(writes=workload != "get")
-            sides = {
-                name: partial(etcd.sample, addresses, pids, workload, callers, run.keys, seconds)
-                for name, (addresses, pids) in stores.items()
-            }
-            table.add_load(_label(workload, callers), *(await run.alternate(sides)).values())
-    return [table, lists]
-
-
-async def _list(addresses: list[str], keys: int) -> float:
-    """Page as Kubernetes does. A write after the first page makes the others read a past revision."""
-    request = pb.RangeRequest(key=key_of(0), range_end=key_of(keys), limit=PAGE_KEYS)
-    async with connect(await etcd.leader_of(addresses)) as connection:
-        began = time.perf_counter()
-        for first in range(0, keys, PAGE_KEYS):
-            page = pb.RangeResponse.FromString(await connection.call(etcd.RANGE, request.SerializeToString()))
-            left = keys - first
-            if (page.count, len(page.kvs)) != (left, min(left, PAGE_KEYS)) or page.kvs[0].key != key_of(first):
-                raise GrpcError(f"the page at key {first} is wrong")
-            request.key = page.kvs[-1].key + b"\0"
-            if not first:
-                request.revision = page.header.revision
-                await etcd.put(connection, b"other")
-        return time.perf_counter() - began
 
 
 async def scale(run: Run) -> list[Table]:

@@ -22,7 +22,7 @@ async def test_loads_on_a_real_node():
         assert raised.group_contains(RuntimeError, match="wrong value")
         address = await etcd.leader_of([cluster.etcd_address()])
         await etcd.fill(address, 250)
-        for workload in "get", "put", "txn":
+        for workload in "get", "put":
             assert (await etcd.sample([address], [], workload, 2, 250, 0.01)).rate > 0
         async with connect(address) as connection:
             request = pb.RangeRequest(key=key_of(0), range_end=key_of(999)).SerializeToString()

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import etcd, report
+from benchmarks import etcd, h2load, report
 from benchmarks.__main__ import main
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects import SUBJECTS
@@ -48,6 +48,7 @@ def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(tmp_pat
         ("native --smoke --publish --into copy", "3.4.23", "needs etcd 3.5"),
         ("native --smoke --publish --into copy", None, "needs etcd 3.5"),
         ("backup --smoke --publish", "3.5.16", "only full runs"),
+        ("etcd-api", "3.5.16", "install the package nghttp2-client"),
         ("zookeeper", "3.5.16", "unknown subject"),
         ("regression", "3.5.16", "--against"),
         ("backup --folder missing", "3.5.16", "not a directory"),
@@ -56,6 +57,7 @@ def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(tmp_pat
 def test_refusals(arguments, version, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(etcd, "version", lambda: version)
+    monkeypatch.setattr(h2load, "installed", lambda: False)
     with pytest.raises(SystemExit):
         main(arguments.split())
     assert message in capsys.readouterr().err.splitlines()[-1]
