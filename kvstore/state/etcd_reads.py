@@ -7,6 +7,7 @@ Invariant: one Range takes about one slice.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -31,7 +32,8 @@ from kvstore.storage.planes import KEY_LEASES
 
 PAGE_KEYS = 256  # records that one Range decodes
 PAGE_BYTES = 384 * KIB
-COUNT_KEYS = 2_048  # further keys that it counts
+COUNT_KEYS = 2_048  # further keys that it examines for its count
+_CHANGED_KEY_WORK = 4  # looking up a key that changed after the revision takes as long as examining this many
 _RECORD_COST = 512  # of the frame's budget, besides the key and the value
 _COUNT_COST = 128
 _PAGE_COST = 256 * _RECORD_COST  # the least for a step that ends early, since it may have skipped many deleted keys
@@ -144,14 +146,18 @@ class EtcdReader:
         window = (start, end) if overlay is None else overlap(start, end, overlay.start, overlay.end)
         if window is None:
             return 0, start
-        live, last = executor.store.live_keys(*executor.bounds(*window), limit=COUNT_KEYS)
-        upto = window[1] if last is None else last[KEYSPACE_PREFIX_BYTES:] + b"\0"
-        count = examined = len(live)
+        start, upto = window
+        changed = [] if overlay is None else overlay.keys(start, upto)
+        if len(changed) > (changed_max := max(1, COUNT_KEYS // _CHANGED_KEY_WORK)):
+            upto, changed = changed[changed_max], changed[:changed_max]
+        count, work, cursor = executor.store.count(*executor.bounds(start, upto), limit=COUNT_KEYS)
+        if cursor is not None:
+            upto = cursor[KEYSPACE_PREFIX_BYTES:]
+            changed = changed[: bisect_left(changed, upto)]
         if overlay is not None:
-            for key in overlay.keys(start, upto):
-                count += (overlay.replaced[key].record is not None) - (executor.prefix + key in live)
-                examined += 1
-        executor.budget -= _COUNT_COST * examined
+            for key in changed:
+                count += (overlay.replaced[key].record is not None) - executor.store.exists(executor.prefix + key)
+        executor.budget -= _COUNT_COST * (work + _CHANGED_KEY_WORK * len(changed))
         return count, _within(upto or None, end)
 
     def _with_leases(self, items: list[KeyValue], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:

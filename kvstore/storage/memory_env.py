@@ -183,6 +183,9 @@ class MemoryCursor:
     def set_range(self, key: bytes) -> bool:
         return self._at(bisect_left(self._txn.version.keys, key))
 
+    def set_key(self, key: bytes) -> bool:
+        return self.set_range(key) and self._key == key
+
     def last(self) -> bool:
         return self._at(len(self._txn.version.keys) - 1)
 

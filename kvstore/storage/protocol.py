@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, final
+from typing import Any, NamedTuple, Protocol, final
 
 import msgspec
 
@@ -163,6 +163,12 @@ ABSENT = Record(b"", 0, 0, 0)
 """Sentinel for a key that is not in the memtable. Compare by identity."""
 
 
+class KeyCount(NamedTuple):
+    keys: int
+    work: int  # in keys examined
+    cursor: bytes | None  # where the count ended, unless that is the end of the range
+
+
 class ShardImage(msgspec.Struct, frozen=True, array_like=True):
     """Everything about a shard but its data, at one applied index. `meta` is the state machine's own encoding."""
 
@@ -243,6 +249,9 @@ class StateStore(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Look up each key, as `get` does."""
 
+    def exists(self, key: bytes) -> bool:
+        """Whether `get` would find a record, without reading it."""
+
     def put(self, key: bytes, record: Record) -> Held: ...
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         """Write the key's next version without reading the previous one from disk."""
@@ -272,6 +281,9 @@ class StateStore(Protocol):
 
     def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
         """Like `page` for a non-empty range, but reads no records. Examines up to `limit` keys in each layer."""
+
+    def count(self, start: bytes, end: bytes, *, limit: int) -> KeyCount:
+        """Count keys from `start`, examining about `limit`. Most keys that were counted before are not examined."""
 
     # -- shards, loop thread
     def shards(self) -> Mapping[int, ShardImage]:

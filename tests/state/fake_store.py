@@ -10,7 +10,7 @@ import msgspec
 from kvstore.operations import Result
 from kvstore.state.session import Session
 from kvstore.state.shard_meta import decode_meta, encode_meta
-from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, ShardChange, ShardImage
+from kvstore.storage.protocol import ABSENT, BlindPut, Held, KeyCount, Record, ShardChange, ShardImage
 
 
 def replicated(image: ShardImage) -> ShardImage:
@@ -42,6 +42,9 @@ class FakeStore:
 
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         return [self.get(key) for key in keys]
+
+    def exists(self, key: bytes) -> bool:
+        return key in self.records
 
     def put(self, key: bytes, record: Record) -> Held:
         held = self.records.get(key, ABSENT)
@@ -93,6 +96,10 @@ class FakeStore:
     def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
         keys = self.keys[bisect_left(self.keys, start) : bisect_left(self.keys, end)]
         return set(keys[:limit]), keys[limit - 1] if len(keys) >= limit else None
+
+    def count(self, start: bytes, end: bytes, *, limit: int) -> KeyCount:
+        keys = self.keys[bisect_left(self.keys, start) : bisect_left(self.keys, end)]
+        return KeyCount(len(keys[:limit]), len(keys[:limit]), keys[limit] if len(keys) > limit else None)
 
     def shards(self) -> Mapping[int, ShardImage]:
         return self.images

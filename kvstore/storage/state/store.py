@@ -37,6 +37,7 @@ from kvstore.storage.protocol import (
     BlindPut,
     Done,
     Held,
+    KeyCount,
     OnFatal,
     Record,
     ShardChange,
@@ -48,6 +49,7 @@ from kvstore.storage.protocol import (
 from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
 from kvstore.storage.state.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
+from kvstore.storage.state.interval_counts import IntervalCounts
 from kvstore.storage.state.jobs import (
     DestroyJob,
     DismantleJob,
@@ -96,6 +98,7 @@ class EnvStateStore(ABC):
         self._tables = Tables(self._find)
         self._damaged: list[bytes] = []
         self._cache = RecordCache(RECORD_CACHE_BYTES)
+        self._counts = IntervalCounts(self._walk)
         self._snapshots: set[LmdbSnapshot] = set()
         self._installs: dict[int, InstallProgress] = {}
         self._settled_at_once = settled_at_once
@@ -194,12 +197,16 @@ class EnvStateStore(ABC):
     def put(self, key: bytes, record: Record) -> Held:
         if self._cache.records:
             self._cache.forget(key)
+        if self._counts.bounds:
+            self._recount(key, exists=True)
         return self._tables.active.put(key, record)
 
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         cached = self._cache.records
         if cached and (known := cached.get(key, ABSENT)) is not ABSENT:  # a cached key is in neither table
             return self.put(key, BlindPut(value, revision, revision, 1).on(known))
+        if self._counts.bounds:
+            self._recount(key, exists=True)
         return self._tables.active.put_blind(key, value, revision)
 
     def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
@@ -219,6 +226,8 @@ class EnvStateStore(ABC):
             self._cache.forget(key)
         if old is None:
             record = Record(value, revision, revision, 1)
+            if self._counts.bounds:
+                self._counts.add(key, 1)
         else:
             record = Record(value, revision, old.create_revision, old.version + 1)
         return record, old, active.put(key, record)
@@ -226,10 +235,38 @@ class EnvStateStore(ABC):
     def delete(self, key: bytes) -> Held:
         if self._cache.records:
             self._cache.forget(key)
+        if self._counts.bounds:
+            self._recount(key, exists=False)
         return self._tables.active.put(key, None)
 
     def undo(self, key: bytes, held: Held) -> None:
+        if self._counts.bounds:
+            self._recount(key, exists=None if held is ABSENT else held is not None)
         self._tables.active.undo(key, held)
+
+    def _recount(self, key: bytes, *, exists: bool | None) -> None:
+        """Call before a write. `exists` describes the key after it; None means as below the active table."""
+        if not self._counts.covers(key):
+            return
+        try:
+            self._counts.add(key, (self._exists_below(key) if exists is None else exists) - self.exists(key))
+        except DamagedRecord:  # whether a write succeeds must not depend on what this replica has counted
+            self._counts.clear()
+
+    def exists(self, key: bytes) -> bool:
+        """Raises DamagedRecord."""
+        held = self._tables.active.data.get(key, ABSENT)
+        return self._exists_below(key) if held is ABSENT else held is not None
+
+    def _exists_below(self, key: bytes) -> bool:
+        frozen = self._tables.frozen
+        held = ABSENT if frozen is None else frozen.data.get(key, ABSENT)
+        if held is not ABSENT:
+            return held is not None
+        try:
+            return self._txn.cursor().set_key(locate(DATA + key))  # unlike `get`, it does not copy the value
+        except lmdb.Error as error:
+            raise DamagedRecord(f"the data record {key!r} can't be read: {error}") from error
 
     def scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
@@ -250,6 +287,14 @@ class EnvStateStore(ABC):
             return live_keys(self._txn, self._tables, start, end, limit)
         except lmdb.Error as error:
             raise DamagedRecord(f"the range from {start!r} to {end!r} can't be read: {error}") from error
+
+    def count(self, start: bytes, end: bytes, *, limit: int) -> KeyCount:
+        """Raises DamagedRecord."""
+        return self._counts.count(start, end, limit)
+
+    def _walk(self, start: bytes, end: bytes, limit: int) -> tuple[int, bytes | None]:
+        live, last = self.live_keys(start, end, limit=limit)
+        return len(live), last
 
     def _scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool, patient: bool
@@ -432,6 +477,8 @@ class EnvStateStore(ABC):
         return mark
 
     def _clear_cache(self) -> None:
+        """Call whenever keys change other than through the active table."""
+        self._counts.clear()
         if held := self._cache.clear():
             self.free(dismantled(held))
 

@@ -17,6 +17,7 @@ from kvstore.storage.protocol import Record, ShardChange, ShardImage, SnapshotHe
 from kvstore.storage.state.store import EnvStateStore
 from tests.storage.backends import image
 from tests.storage.conformance.machine import SETTINGS, StoreMachine
+from tests.storage.test_counts import count_in_steps
 
 RANGES = {2: (b"a", b"m"), 3: (b"m", b"z")}
 KEYS = [bytes((letter,)) * length for letter in b"abclmnxy" for length in (1, 3)]
@@ -296,6 +297,7 @@ class StateMachine(StoreMachine):
                 for limit in (3, 100):
                     got = self.store.scan(start, end, limit=limit, bytes_max=1 << 20, reverse=reverse)
                     assert got == (wanted_now[:limit], len(wanted) > limit)
+            assert count_in_steps(self.store, start, end, 2)[0] == len(wanted)
             keys = [key for key in KEYS if inside(group, key)]
             assert self.store.get_many(keys) == [visible.get(key) for key in keys]  # and from now on they are at hand
             assert [self.store.get(key) for key in keys] == [visible.get(key) for key in keys]
