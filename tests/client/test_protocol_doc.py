@@ -24,6 +24,7 @@ from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.operations import two_phase
+from kvstore.operations.etcd import NestedTxn
 from kvstore.operations.traits import PUBLIC
 from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster
@@ -92,17 +93,33 @@ def test_tags_and_fields(title: str, union: Any) -> None:
     real = {tag: kind for tag, kind in real.items() if kind not in INTERNAL and kind.__module__ != two_phase.__name__}
     table = rows(title.removeprefix("3. ").removeprefix("4. "))
     assert [int(row[0]) for row in table] == sorted(real)
-    for tag, name, told, *_ in table:
+    texts = {name: text for _, name, text, *_ in table}
+
+    def spelled_out(name: str) -> str:
+        """`as Scan, then more: int` stands for the fields of Scan, followed by others."""
+        return re.sub(r"^as (\w+)(?:(,) then)?", lambda found: spelled_out(found[1]) + (found[2] or ""), texts[name])
+
+    for tag, name, *_ in table:
         assert real[int(tag)].__name__ == name
-        check_fields(told, real[int(tag)])
+        check_fields(spelled_out(name), real[int(tag)])
 
 
-def test_transaction_elements_and_internal_operations() -> None:
+def test_transaction_elements() -> None:
     for tag, name, text in rows("Transactions"):
         assert getattr(ops, name).__struct_config__.tag == int(tag)
         check_fields(text, getattr(ops, name))
-    documented = {(int(tag), name) for tag, name, _ in rows("Internal operations")}
-    assert documented == {(kind.__struct_config__.tag, kind.__name__) for kind in INTERNAL}
+
+
+@pytest.mark.parametrize(
+    ("word", "kinds"), [("reads", set(ops.ReadOperation.__args__) & PUBLIC - {NestedTxn}), ("internal", INTERNAL)]
+)
+def test_lists_of_tags(word: str, kinds: set[Any]) -> None:
+    """A NestedTxn is a read only if no branch writes."""
+    listed = re.search(rf"Tags ((?:\d+|to|and|[, ])+) are {word}", " ".join(section("Operations").split()))
+    assert listed is not None
+    spans = re.findall(r"(\d+)(?: to (\d+))?", listed[1])
+    tags = [tag for first, last in spans for tag in range(int(first), int(last or first) + 1)]
+    assert tags == sorted(kind.__struct_config__.tag for kind in kinds)
 
 
 def test_items_and_routes() -> None:
@@ -129,10 +146,9 @@ def test_codes() -> None:
 
 
 def test_limits_close_codes_and_the_protocol_number() -> None:
-    limits = Limits()
-    assert {name: int(number) for name, number in rows("Limits")} == {
-        one.name: getattr(limits, one.name) for one in fields(limits)
-    }
+    _, *names = re.findall(r"`(\w+)`", section("Limits").partition(". ")[0])
+    assert names == [one.name for one in fields(Limits)]
+    assert f"`frame_operations_max` ({Limits().frame_operations_max:,})" in " ".join(section("Limits").split())
     assert {int(code) for code, _ in rows("Connection")} == {int(code) for code in CloseCode}
     assert f"Protocol number: **{STREAM_PROTOCOL}**" in DOCUMENT
     assert frames.LINEARIZABLE == -1

@@ -34,6 +34,7 @@ FIGURES = [
     ("docs/limits.md", "scan", limits.SCAN_KEYS_MAX),
     ("docs/limits.md", "scan", limits.SCAN_BYTES_MAX),
     ("docs/limits.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
+    ("docs/limits.md", "timeout", limits.DEADLINE_MS_MAX),
     ("docs/limits.md", "retry", limits.SESSION_WINDOW_MS),
     ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
     ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
