@@ -199,19 +199,21 @@ def test_unsupported_rpcs_name_real_commands(address):
         assert f"--{flag}" in output
 
 
-def test_documentation_lists_every_rpc():
+def test_documentation_names_every_service_and_each_exception():
     text = (Path(__file__).parents[2] / "docs/etcd.md").read_text().partition("\n## RPCs\n")[2]
-    rows = re.findall(r"^\| `(\w+/\w+\*?)` \|(.*)\| (.*) \|$", text, re.MULTILINE)
+    served, table, public, without_route = text.strip().split("\n\n")
     methods = {method.path.rpartition(".")[2]: method for method in all_methods()}
-    for pattern, routes, support in rows:
-        names, listed = fnmatch.filter(methods, pattern), re.findall("`(.*?)`", routes)
-        assert names, pattern
-        for name in names:
-            method = methods.pop(name)
-            assert all(fnmatch.fnmatch(*pair) for pair in zip(method.routes, listed, strict=True)), name
-            if name in REPLACEMENTS:
-                command = REPLACEMENTS[name][1]
-                assert support == f"No: `{command if name == pattern else command.rpartition(' ')[0]}`"
-            else:
-                assert support == ("Yes, without credentials" if method.public else "Yes")
-    assert not methods
+
+    def named(part):
+        matches = [fnmatch.filter(methods, pattern) for pattern in re.findall(r"`([A-Z]\w+/\w+\*?)`", part)]
+        assert all(matches), part
+        return {name for names in matches for name in names}
+
+    assert {name.partition("/")[0] for name in methods} <= set(re.findall(r"\w+", served))
+    assert named(table) == set(REPLACEMENTS)
+    for rpcs, command in re.findall(r"^\| (`.*`) \| `(.*)` \|$", table, re.MULTILINE):
+        for name in named(rpcs):
+            real = REPLACEMENTS[name][1]
+            assert command == (real.rpartition(" ")[0] if "*" in rpcs else real)
+    assert named(public) == {name for name, one in methods.items() if one.public and name not in REPLACEMENTS}
+    assert named(without_route) == {name for name, one in methods.items() if not one.routes}
