@@ -10,6 +10,14 @@
     bugs/       known bugs, planted to show that the simulations detect them
     commands/   `python -m jepsen`
 
+To extend it:
+
+    a workload  has `next`, `apply`, `final` and `judge`; register it in workloads/__init__.py
+    a fault     has `inject` and `heal`; register it in faults/catalogue.py, and in real/nemeses/ or sim/faults/
+    a model     has `initial` and `step`, on hashable, immutable states; register it in checker/models/__init__.py
+
+`Stack` in tests/jepsen/test_models.py is a short model. Add new ones to `KINDS` in test_against_brute_force.py.
+
 Invariant: nothing here depends on the test suite, so every command works in an installed package.
 Invariant: a check that runs out of time or memory reports "unknown", never a pass.
 """

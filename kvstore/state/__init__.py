@@ -11,5 +11,7 @@ Invariant: an operation with a stored result never executes again. The checks ru
 Invariant: user input never fails an assertion; every committed operation gets a result.
 
 To change an encoding, raise its format byte, keep the old decoder and add a sample to tests/state/test_golden.py. Old
-and new versions apply the same log during upgrades, so limits that affect results are stored in the shard's metadata.
+and new versions apply the same log during upgrades, so limits that affect results are stored in the shard's metadata
+(`StateLimits`), and new defaults apply only to new shards. Behaviour must match tests/state/model.py and the models in
+jepsen/, and `Executor.roll_back` must undo every write.
 """

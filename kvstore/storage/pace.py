@@ -7,6 +7,7 @@ disk I/O delays a slice, the thread continues concurrently with the loop.
 
 Invariant: the loop keeps at least as much time as it grants. A slice lasts SLICE_SECONDS_MIN to SLICE_SECONDS_MAX.
 Invariant: the loop waits at most GRACE_SECONDS for an overdue slice.
+Invariant: the loop never waits for LMDB's write lock without `suspend`: its holder may be waiting for a slice.
 Invariant: after `release`, the thread never waits for a grant.
 """
 

@@ -196,6 +196,7 @@ def test_promtool_finds_nothing_in_a_scrape() -> None:
 PAGE_HEAD = """# Metrics
 
 Every node serves these metrics at `GET /metrics`. The number of series does not grow with keys, clients or shards.
+The standard `process_*` metrics cover CPU time, memory, file descriptors and the start time.
 Workflow metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
 their own, since the alert rules treat every target of the job `kvstore` as a node.
 `deploy/` has Grafana dashboards and [alert rules](alerts.md).
@@ -208,7 +209,7 @@ their own, since the alert rules treat every target of the job `kvstore` as a no
 def page() -> str:
     """docs/metrics.md, made from the code."""
     lines = [PAGE_HEAD]
-    for family in sorted(families(), key=lambda one: (not one.name.startswith("kvstore_"), one.name)):
+    for family in sorted((one for one in families() if not one.name.startswith("process_")), key=lambda one: one.name):
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = family_labels(family)
         meaning = " ".join(family.documentation.split()).replace("|", "\\|")

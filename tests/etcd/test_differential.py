@@ -1,7 +1,15 @@
 """Sends the same random requests to etcd 3.5 and to a three-node cluster, and compares the whole responses.
 
-`normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference.
-docs/fault-testing.md lists them.
+`normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference:
+
+- Cluster and member ids, the Raft term, the order of leases and their keys, and a lease's remaining TTL.
+- A gateway error's `error` field and the HTTP status for code 9, which vary among builds of etcd.
+- How watch events are grouped into responses, and the header revision when a compacted watch is cancelled.
+- A serializable read on a lagging follower, until it is retried.
+- A Txn that both puts and deletes a key, which yields only the net event.
+
+The requests avoid negative revisions in watches and Txns, reusing a compacted watch's id, progress requests that etcd
+leaves unanswered, and `ignore_value` or `ignore_lease` after a delete, which can crash etcd.
 """
 
 import collections

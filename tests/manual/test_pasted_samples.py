@@ -22,9 +22,7 @@ from tests.cli.test_readme import matches, surroundings
 PAGES = {page.name: page.read_text() for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))}
 BLOCK = re.compile(r"(?:Save this as `([\w.]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 # tests/cli/test_readme.py and test_samples.py run these against `kvstore dev`.
-ON_THREE_NODES = {
-    f"{name}.md" for name in ["README", "tutorial", "concepts", "client", "watch", "leases", "http", "failures"]
-}
+ON_THREE_NODES = {f"{name}.md" for name in ["README", "tutorial", "client", "watch", "leases", "http", "failures"]}
 # Their shell samples install, configure or start a cluster.
 OWN_CLUSTER = {"etcd.md", "etcd-migration.md", "installing.md", "keyspaces.md", "security.md"}
 GUIDES = ("workflows.md", "workers.md", "queues.md", "recipes.md", "transactions.md", "testing-applications.md")

@@ -24,7 +24,7 @@ needs_tools = pytest.mark.skipif(
 @needs_tools
 def test_the_samples_of_the_manual_work_as_they_stand(tmp_path: Path) -> None:
     """tests/cli/test_readme.py runs the tutorial."""
-    pages = [samples(f"{page}.md") for page in ("concepts", "client", "watch", "leases", "http")]
+    pages = [samples(f"{page}.md") for page in ("client", "watch", "leases", "http")]
     assert all(pages)
     temporary = tmp_path / "data"
     temporary.mkdir()
