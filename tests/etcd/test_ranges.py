@@ -72,15 +72,14 @@ async def test_merged_parts_equal_one_selection_despite_concurrent_writes():
 
 
 @simulated
-async def test_later_pages_are_not_counted_again():
-    for revision in (0, 1):
-        shard = Shard()
-        page = await shard.whole(Range(0, b"", b"", 10))
-        shard.reads = 0
-        for at in range(10, 100, 10):
-            page = await shard.whole(Range(0, page.items[-1].key + b"\0", b"", 10, revision))
-            assert page == Ranged(1, shard.versions[0][at : at + 10], 100 - at, at < 90)
-        assert shard.reads == 2 * 9
+async def test_later_pages_of_one_revision_are_not_counted_again():
+    shard = Shard()
+    page = await shard.whole(Range(0, b"", b"", 10))
+    shard.reads = 0
+    for at in range(10, 100, 10):
+        page = await shard.whole(Range(0, page.items[-1].key + b"\0", b"", 10, 1))
+        assert page == Ranged(1, shard.versions[0][at : at + 10], 100 - at, at < 90)
+    assert shard.reads == 2 * 9
 
 
 @simulated

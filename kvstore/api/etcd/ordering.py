@@ -26,7 +26,9 @@ ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value
 PIECE_KEYS = 128
 PIECE_BYTES = 256 * KIB
 
-_TABLE = 1 << 14  # numbers that fit in two bytes of a varint
+_LOW_BITS = 14  # two bytes of a varint
+_TABLE = 1 << _LOW_BITS
+_LOW_MASK = _TABLE - 1
 
 
 def size_of(items: Sequence[KeyValue]) -> int:
@@ -34,33 +36,38 @@ def size_of(items: Sequence[KeyValue]) -> int:
 
 
 @cache
-def _varints() -> tuple[list[bytes], list[bytes]]:
-    """For each number below _TABLE: its varint, and its bytes as the low bits of a longer one."""
-    return list(map(varint, range(_TABLE))), [varint(_TABLE + number)[:2] for number in range(_TABLE)]
+def _varints() -> tuple[list[bytes], list[bytes], list[bytes]]:
+    """For each number below _TABLE: its varint, and its bytes as the low and as the high bits of a longer one."""
+    short = list(map(varint, range(_TABLE)))
+    return short, [varint(_TABLE + number)[:2] for number in range(_TABLE)], [b"", *short[1:]]
 
 
 def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field: str = "kvs") -> bytes:
-    """One of the parts of a Composed. Writing the usual record by hand takes half as long as building a message."""
-    tag, (short, low) = field_tag(kind, field), _varints()
+    """One of the parts of a Composed. Writing the usual record by hand takes a third as long as building a message."""
+    tag, (short, low, high), join = field_tag(kind, field), _varints(), b"".join
     output: list[bytes] = []
     for item in items:
         key, value, created, modified = item.key, item.value, item.create_revision, item.mod_revision
+        size = len(value)
         try:
-            head = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
-                short[len(key)],
-                key,
-                short[created] if created < _TABLE else low[created % _TABLE] + short[created // _TABLE],
-                short[modified] if modified < _TABLE else low[modified % _TABLE] + short[modified // _TABLE],
-                short[item.version],
-                b"\x2a" if value else b"",
-                short[len(value)] if value else b"",
-            )
-            tail = b"\x30" + varint(item.lease % (1 << 64)) if item.lease else b""
-            output += (tag, short[len(head) + len(value) + len(tail)], head, value, tail)
+            # fmt: off
+            head = join((
+                b"\x0a", short[len(key)], key,
+                b"\x10", (short if created < _TABLE else low)[created & _LOW_MASK], high[created >> _LOW_BITS],
+                b"\x18", (short if modified < _TABLE else low)[modified & _LOW_MASK], high[modified >> _LOW_BITS],
+                b"\x20", short[item.version],
+                b"\x2a" if size else b"", high[size],
+            ))
+            # fmt: on
+            if item.lease:
+                tail = b"\x30" + varint(item.lease % (1 << 64))
+                output += (tag, short[len(head) + size + len(tail)], head, value, tail)
+            else:
+                output += (tag, short[len(head) + size], head, value)
         except IndexError:  # a number is beyond the tables
             data = key_value(item).SerializeToString()
             output += (tag, varint(len(data)), data)
-    return b"".join(output)
+    return join(output)
 
 
 def in_pieces(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:

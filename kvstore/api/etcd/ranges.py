@@ -53,23 +53,21 @@ class Keeper(Protocol):
 
 
 class Counts:
-    """How many keys followed recent pages. Without it, a paged listing would take quadratic time."""
+    """How many keys followed recent pages. Counting at a past revision looks up every key that has changed since."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[tuple[object, ...], tuple[int, int, float]] = OrderedDict()
+        self._entries: OrderedDict[tuple[object, ...], tuple[int, float]] = OrderedDict()
 
-    def get(self, call: Call, operation: Range) -> tuple[int, int] | None:
-        """A revision, and the range's count at that revision."""
+    def get(self, call: Call, operation: Range) -> int | None:
+        """None for a read of current data."""
         found = self._entries.get(self._key(call, operation.start, operation.end, operation.revision))
-        return found[:2] if found and asyncio.get_running_loop().time() < found[2] else None
+        return found[0] if found and asyncio.get_running_loop().time() < found[1] else None
 
     def remember(self, call: Call, operation: Range, revision: int, last_key: bytes, count: int) -> None:
-        entry = revision, count, asyncio.get_running_loop().time() + COUNT_SECONDS
-        for requested in {revision, operation.revision}:  # a client may or may not fix the next page's revision
-            key = self._key(call, last_key + b"\0", operation.end, requested)
-            self._entries[key] = entry
-            self._entries.move_to_end(key)
-        while len(self._entries) > COUNTS_MAX:
+        key = self._key(call, last_key + b"\0", operation.end, revision)
+        self._entries[key] = count, asyncio.get_running_loop().time() + COUNT_SECONDS
+        self._entries.move_to_end(key)
+        if len(self._entries) > COUNTS_MAX:
             self._entries.popitem(last=False)
 
     @staticmethod
@@ -177,9 +175,6 @@ class RangeReader:
         part = await first(
             self._batcher, call, replace(operation, counted=not known), slices, serializable=serializable
         )
-        if known and known[0] != (operation.revision or part.revision):
-            known = None
-            part = await first(self._batcher, call, operation, slices, serializable=serializable)
         current, revision = part.revision, operation.revision or part.revision
         progress = _Progress(replace(operation, revision=revision, counted=not known))
         while True:
@@ -190,7 +185,7 @@ class RangeReader:
             part = await further_part(
                 self._batcher, call, progress.rest(part.cursor), slices, serializable=serializable
             )
-        count = known[1] if known else progress.count
+        count = known or progress.count
         more = count > progress.selected if is_page else progress.more
         if is_page and more and progress.selected:
             self._counts.remember(call, operation, revision, progress.last_key, count - progress.selected)
