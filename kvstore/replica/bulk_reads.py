@@ -22,6 +22,7 @@ from kvstore.operations.etcd import Ranged
 from kvstore.replica.admission import Admission
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import ReadRequest, refusal
+from kvstore.state.etcd_reads import COUNT_KEYS
 from kvstore.state.reader import REPLY_TOO_LARGE, STEP_KEYS
 from kvstore.wire.stream import Refused
 
@@ -123,5 +124,10 @@ def _size_of(result: Result) -> int:
 
 def _work_of(results: list[Result], size: int) -> int:
     """What the reads turned out to cost. Before that, a range is assumed to fill its page."""
-    scanned = sum([getattr(one, "count", 0) or len(getattr(one, "items", ())) for one in results])
-    return len(results) + scanned // traits.SCANNED_PER_COST + size // COST_BYTES
+    return len(results) + sum(map(_scanned, results)) // traits.SCANNED_PER_COST + size // COST_BYTES
+
+
+def _scanned(result: Result) -> int:
+    if type(result) is Ranged:  # the store adds up most of a large count without examining the keys
+        return min(result.count, len(result.items) + COUNT_KEYS)
+    return getattr(result, "count", 0) or len(getattr(result, "items", ()))

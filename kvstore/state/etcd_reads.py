@@ -32,6 +32,7 @@ from kvstore.storage.planes import KEY_LEASES
 
 PAGE_KEYS = 256  # records that one Range decodes
 PAGE_BYTES = 384 * KIB
+_LAST_PART_FACTOR = 2  # so that a page of 500, as Kubernetes reads them, is one part and needs no history
 COUNT_KEYS = 2_048  # further keys that it examines for its count
 _CHANGED_KEY_WORK = 4  # looking up a key that changed after the revision takes as long as examining this many
 _RECORD_COST = 512  # of the frame's budget, besides the key and the value
@@ -113,7 +114,10 @@ class EtcdReader:
             count, cursor = self._count(read.start, read.end, overlay)
             return Ranged(revision, [], count, False, cursor)
         stops = read.limit > 0 and in_key_order(read)
-        items, cursor = self._page(read, min(read.limit + 1, PAGE_KEYS) if stops else PAGE_KEYS, overlay)
+        if stops and read.limit < _LAST_PART_FACTOR * PAGE_KEYS:
+            items, cursor = self._page(read, read.limit + 1, _LAST_PART_FACTOR * PAGE_BYTES, overlay)
+        else:
+            items, cursor = self._page(read, PAGE_KEYS, PAGE_BYTES, overlay)
         count, size = len(items), sum([len(one.key) + len(one.value) for one in items])
         self._executor.budget -= _RECORD_COST * count + size
         items, more = select(read, items)
@@ -123,17 +127,19 @@ class EtcdReader:
         selected = self._with_leases(items, {} if overlay is None else overlay.replaced)
         return Ranged(revision, selected, count + rest, more, cursor)
 
-    def _page(self, read: Range, limit: int, overlay: Overlay | None) -> tuple[list[KeyValue], bytes | None]:
+    def _page(
+        self, read: Range, limit: int, bytes_max: int, overlay: Overlay | None
+    ) -> tuple[list[KeyValue], bytes | None]:
         """The first records of the range, without their leases, and a cursor."""
         executor = self._executor
         if overlay is not None:
-            scan = ScanAt(0, read.start, read.end, limit, bytes_max=PAGE_BYTES, revision=read.revision)
+            scan = ScanAt(0, read.start, read.end, limit, bytes_max=bytes_max, revision=read.revision)
             page = page_at(scan, (read.start, read.end), executor, overlay)
             items = [
                 KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in page.items
             ]
             return items, page.cursor
-        pairs, last = executor.store.page(*executor.bounds(read.start, read.end), limit=limit, bytes_max=PAGE_BYTES)
+        pairs, last = executor.store.page(*executor.bounds(read.start, read.end), limit=limit, bytes_max=bytes_max)
         items = [
             KeyValue(key[KEYSPACE_PREFIX_BYTES:], one.value, one.mod_revision, one.create_revision, one.version)
             for key, one in pairs

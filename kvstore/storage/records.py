@@ -96,10 +96,14 @@ def encode_data(key: bytes, record: Record) -> bytes:
 def decode_data(key: bytes, raw: bytes) -> Record:
     """`key` is the stored key. Raises DamagedRecord."""
     if crc32(raw, crc32(key)) != _RESIDUE or len(raw) < _DATA_BYTES_MIN:
-        text = f"the data record {key!r} ({len(raw)} bytes) does not match its checksum"
-        raise DamagedRecord(text, data_key=without_plane(key[1:]))
+        raise _damaged_data(key, raw)
     mod, create, version = _unpack_data(raw)
     return Record(raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)
+
+
+def _damaged_data(key: bytes, raw: bytes) -> DamagedRecord:
+    text = f"the data record {key!r} ({len(raw)} bytes) does not match its checksum"
+    return DamagedRecord(text, data_key=without_plane(key[1:]))
 
 
 def split_data(raw: bytes) -> tuple[int, int, int, bytes]:
@@ -115,7 +119,14 @@ def data_bytes(key: bytes, raw: bytes | None) -> int:
 
 def decode_pairs(pairs: Iterable[tuple[bytes, bytes]], hidden: Container[bytes]) -> list[tuple[bytes, Record]]:
     """Decode stored pairs into (full key, record), skipping keys in `hidden`. Raises DamagedRecord."""
-    return [(key, decode_data(stored, raw)) for stored, raw in pairs if (key := stored[1:]) not in hidden]
+    decoded = []
+    for stored, raw in pairs:  # `decode_data`, without a call for each record
+        if (key := stored[1:]) not in hidden:
+            if crc32(raw, crc32(stored)) != _RESIDUE or len(raw) < _DATA_BYTES_MIN:
+                raise _damaged_data(stored, raw)
+            mod, create, version = _unpack_data(raw)
+            decoded.append((key, Record(raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)))
+    return decoded
 
 
 _encode = msgspec.msgpack.Encoder().encode

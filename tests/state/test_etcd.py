@@ -41,6 +41,7 @@ from kvstore.state.leases import NOT_OWNER
 from kvstore.state.locks import LOCKED
 from kvstore.state.maintenance import Configure
 from kvstore.state.split import ONE_SHARD
+from kvstore.storage.state import interval_counts
 from tests.state.etcd_model import LEASES, Model, random_range, random_txn, ranged
 from tests.state.machine import GROUP, PREFIX, STAMP, Machine, codes
 from tests.state.test_stores import load
@@ -111,6 +112,58 @@ async def test_random_operations_match_the_model_on_any_store(seed, tmp_path, mo
                 uncounted = read_all_parts(real, replace(request, counted=False))
                 assert (uncounted.items, uncounted.more) == (expected.items, expected.more)
         assert real.state.history == fake.state.history
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_pages_and_counts_stay_exact_while_the_keyspace_is_written(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(etcd_reads, "PAGE_KEYS", 8)
+    monkeypatch.setattr(etcd_reads, "COUNT_KEYS", (12, 100, 2_048)[seed])
+    monkeypatch.setattr(interval_counts, "INTERVAL_KEYS", 5)
+    rng, model, machine = random.Random(seed), Model(), Machine()
+    keys, loop = [b"%03d" % number for number in range(200)], asyncio.get_running_loop()
+
+    def write(count):
+        for _ in range(count):
+            at = rng.randrange(len(keys) - 9)
+            remove = Remove(keys[at], keys[at + rng.randint(1, 9)])
+            operation = txn(remove if rng.random() < 0.15 else Update(keys[at], rng.randbytes(2)))
+            assert machine.plain(operation) == [model.run(operation)]
+
+    with contextlib.closing(LmdbBackend(loop, tmp_path) if seed % 2 else MemoryBackend(loop)) as backend:
+        store = backend.state()
+        await durable(lambda done: store.create_shard(GROUP, machine.store.images[GROUP], done))
+        machine.state = load(store)
+        configured(machine)
+        write(200)
+        for step in range(60):
+            if step % 10 == 2:
+                store.freeze()
+                changes = {GROUP: machine.state.change()}
+            elif step % 10 == 6:
+                await durable(lambda done, changes=changes: store.write_frozen(changes, done))
+            write(5)
+            start, end = rng.choice(keys[:100]), rng.choice((b"", *keys[150::10]))
+            for revision in (0, rng.randint(model.revision - 100, model.revision)):
+                request = Range(0, start, end, rng.choice((1, 15, 30)), revision, count_only=rng.random() < 0.3)
+                expected = ranged(model.at[revision or model.revision], request, model.revision)
+                assert read_all_parts(machine, request) == expected
+
+
+async def test_a_first_page_is_one_part_once_its_range_was_counted():
+    machine = Machine()
+    with contextlib.closing(MemoryBackend(asyncio.get_running_loop())) as backend:
+        store = backend.state()
+        await durable(lambda done: store.create_shard(GROUP, machine.store.images[GROUP], done))
+        machine.state = load(store)
+        configured(machine)
+        for at in range(0, 6_000, 500):
+            machine.plain(*[Put(0, b"%04d" % number, b"") for number in range(at, at + 500)])
+        page = Range(0, b"0", b"9", 500)
+        assert read(machine, page).cursor is not None
+        assert read_all_parts(machine, page).count == 6_000
+        machine.plain(txn(Remove(b"0100", b"0110"), Remove(b"3000", b"3100"), Update(b"4000a", b"")))
+        part = read(machine, page)
+        assert (len(part.items), part.count, part.more, part.cursor) == (500, 5_891, True, None)
 
 
 def test_other_keyspaces_refuse_the_operations_and_etcd_keyspaces_do_not_split():
