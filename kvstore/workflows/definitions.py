@@ -104,6 +104,12 @@ class _Definition:
         bound._identity = (*self._identity, id(instance))
         return bound
 
+    def bound_to_first(self, args: tuple[Any, ...]) -> tuple[Self, tuple[Any, ...]]:
+        """Bind a method that is called as `Class.method(instance, ...)`, and return the remaining arguments."""
+        if self.receiver is None or not args:
+            return self, args
+        return self.bound_to(args[0], type(args[0])), args[1:]
+
     def _result(self, replay: Replay, entry: Entry) -> Any:
         try:
             return self.signature.decode_result(entry.value or b"", replay.payloads)
@@ -161,11 +167,9 @@ class Workflow(_Definition, Generic[P, R]):
         return self.bound_to(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self.receiver is not None and args:
-            method: Any = self.bound_to(args[0], type(args[0]))
-            return cast(R, await method(*args[1:], **kwargs))
+        _, rest = self.bound_to_first(args)  # the child runs on the instance that its worker was given
         replay = running(self._label, ": start a run with Workflows(kv).start()")
-        arguments = self.signature.encode_arguments(args, kwargs, replay.payloads)
+        arguments = self.signature.encode_arguments(rest, kwargs, replay.payloads)
         entry = await replay.call("child", self.name, (self.version, arguments))
         if entry.status != "completed":
             raise replay.raised(
@@ -224,14 +228,12 @@ class Step(_Definition, Generic[P, R]):
         return self.bound_to(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self.receiver is not None and args:
-            method: Any = self.bound_to(args[0], type(args[0]))
-            return cast(R, await method(*args[1:], **kwargs))
+        bound, rest = self.bound_to_first(args)
         if (context := CURRENT.get()) and context.attempt and not self.transactional:
-            result = self.function(*args, **kwargs)
+            result = bound.function(*rest, **kwargs)
             return cast(R, await result if inspect.isawaitable(result) else result)
         rules = running(self._label, ": elsewhere, call its `function` attribute").rules
-        return await self.perform("step", Invocation(self, args, kwargs).copy(rules))
+        return await bound.perform("step", Invocation(bound, rest, kwargs).copy(rules))
 
     async def perform(self, kind: str, invocation: Invocation) -> R:
         replay = running(self._label)

@@ -126,10 +126,9 @@ def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None
     """Register a step that runs if the run fails, times out or is cancelled. The latest one runs first."""
     if inspect.ismethod(undo) and isinstance(undo.__func__, Step):  # `classmethod` gives this from Python 3.13 on
         undo = undo.__func__.bound_to(undo.__self__)
-    if isinstance(undo, Step) and undo.receiver is not None and args:
-        undo, args = undo.bound_to(args[0], type(args[0])), cast(Any, args[1:])
     if not isinstance(undo, Step):
         raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
+    undo, args = cast(Any, undo.bound_to_first(args))
     # Report wrong arguments now, rather than when the compensation is needed.
     inspect.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
     replay = running("compensate()")
