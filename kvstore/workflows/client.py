@@ -45,7 +45,7 @@ class Workflows(Recipe[C]):
         if kv.read_mode != "linearizable":
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
-        self._unawaited: dict[str, bool] = {}  # the latest starts, which have probably not ended yet
+        self._unawaited: set[str] = set()  # the latest starts, which have probably not ended yet
 
     @typed_start
     @bridged
@@ -78,7 +78,7 @@ class Workflows(Recipe[C]):
             raise type(error)(message, definite=False, detail=run.id) from error
         if len(self._unawaited) >= UNAWAITED_MAX:
             self._unawaited.clear()
-        self._unawaited[run.id] = True
+        self._unawaited.add(run.id)
         return run.id
 
     @typed_start_in
@@ -121,7 +121,8 @@ class Workflows(Recipe[C]):
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """
-        new = self._unawaited.pop(id, False)
+        new = id in self._unawaited
+        self._unawaited.discard(id)
         run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id), new=new)
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
