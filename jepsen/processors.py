@@ -20,9 +20,8 @@ def processors() -> int:
 def pool(jobs: int) -> Iterator[ProcessPoolExecutor]:
     """Processes that share nothing with this one, so that patches here do not matter there.
 
-    Invariant: whoever leaves it by an exception, Ctrl-C above all, waits for no work that is under way. A terminal
-    interrupts these processes as well; they leave it to the first, since whoever was interrupted in the midst of their
-    queues was seen to keep all the others waiting for ever.
+    Invariant: leaving by an exception, such as Ctrl-C, does not wait for work in progress. The workers ignore the
+    terminal's interrupt, because one that is interrupted while using their queues can block the others indefinitely.
     Invariant: where this process is killed, they end by themselves.
     """
     context = multiprocessing.get_context("spawn")

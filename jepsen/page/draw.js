@@ -1,4 +1,4 @@
-/* The two canvases. All is drawn anew on each change, only what is in sight: 10,000 operations take a few ms. */
+/* The two canvases. Each change redraws the visible part: 10,000 operations take a few ms. */
 const AXIS = 26, STATES = 26, GUTTER = 52, CHARACTER = 6.65, LANE_LEAST = 28, LANE_MOST = 42;
 const FONT = '11px ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace';
 let colours = {};

@@ -246,7 +246,7 @@ class Checker:
                 "refused-committed", f"{data!r} was refused ({self.refused[data]}) and is committed at {index}"
             )
 
-    # -- durability of what is told to others
+    # -- durability of what is sent to others
 
     def on_durable(self, replica: Observed) -> None:
         """A Ready has just become durable on the replica's disk."""

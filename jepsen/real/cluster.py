@@ -54,7 +54,7 @@ class NodeProcess(ServeProcess):
         self.environment: dict[str, str] = {}
         self.wanted = False  # whether it should be running
         self.paused = False
-        self.retired = False  # to be removed for good: nobody starts it any more
+        self.retired = False  # being removed permanently, so it is never restarted
         self.starting = asyncio.Lock()  # held while it is looked at whether it is to be started, and started
         self.starts = 0
 
@@ -217,7 +217,7 @@ class Cluster:
         return name
 
     def forget(self, name: str) -> None:
-        """A node that was removed for good, and does not run."""
+        """A node that was removed permanently, and is not running."""
         assert not self.nodes[name].running
         del self.nodes[name]
 

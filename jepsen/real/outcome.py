@@ -50,7 +50,7 @@ class Outcome:
     recovery_seconds: float | None = None
     skipped: dict[str, str] = field(default_factory=dict)
     outages: list[Outage] = field(default_factory=list)
-    errors: dict[str, list[str]] = field(default_factory=dict)  # node -> lines of its log that tell of an error
+    errors: dict[str, list[str]] = field(default_factory=dict)  # node -> lines of its log that report an error
 
     @property
     def faults(self) -> int:

@@ -18,7 +18,7 @@ GONE = -1
 
 
 class Bank(Workload):
-    """The accounts are one key group, so they stay in one shard for ever."""
+    """The accounts are one key group, so they always stay in one shard."""
 
     name = "bank"
     promise = "balanced"

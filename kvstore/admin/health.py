@@ -30,7 +30,7 @@ def _above(histogram: Histogram, seconds: float) -> int:
     return sum(histogram.counts[list(histogram.bounds).index(seconds) + 1 :])
 
 
-def _told_to_retry(metrics: Metrics) -> int:
+def _overload_refusals(metrics: Metrics) -> int:
     answers = (*metrics.stream_requests.items(), *metrics.http_requests.items(), *metrics.etcd_requests.items())
     return sum(count for labels, count in answers if labels[-1] in (Code.OVERLOADED.name, "RESOURCE_EXHAUSTED"))
 
@@ -44,7 +44,7 @@ _COUNTERS: Mapping[str, tuple[int, Callable[[Metrics], int]]] = {
     "slow_fsyncs": (300, lambda metrics: _above(metrics.fsync_seconds, SLOW_FSYNC_SECONDS)),
     "slow_requests": (300, lambda metrics: metrics.slow_requests),
     "proposals_dropped": (300, lambda metrics: metrics.proposals_dropped),
-    "told_to_retry": (300, _told_to_retry),
+    "overload_refusals": (300, _overload_refusals),
     "sessions_expired": (300, lambda metrics: metrics.sessions_expired),
     "connections_refused": (300, lambda metrics: metrics.connections_refused),
     "handshakes_failed": (300, lambda metrics: metrics.tls_handshakes_failed),

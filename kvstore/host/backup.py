@@ -3,7 +3,7 @@
 A ReadIndex barrier ensures that the backup includes every write acknowledged before the request. Once a flush reaches
 that index, the data is read chunk by chunk from one LMDB read transaction. An increment needs no flush.
 
-Invariant: range, revision, data and timers come from the same applied index, at which no large delete is under way.
+Invariant: range, revision, data and timers come from the same applied index, with no large delete in progress.
 Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. Keyspaces share them.
            The caller must close its backup within a bounded time.
 """
@@ -42,7 +42,7 @@ from kvstore.wire.stream import LINEARIZABLE, Refused, Results
 OPEN_MAX = 8  # so one keyspace can have four
 BARRIER_MS = 5_000
 FLUSH_SECONDS_MAX = 30.0
-DELETION_SECONDS_MAX = 20.0  # then the caller is told to retry
+DELETION_SECONDS_MAX = 20.0  # then the caller gets UNAVAILABLE
 
 
 class ShardBackup:
@@ -205,7 +205,7 @@ class ShardBackups:
             async with asyncio.timeout(DELETION_SECONDS_MAX):
                 await self._host.until(lambda: not (self._lives(replica) and _is_deleting(replica)))
         except TimeoutError:
-            raise Unavailable("a large delete is under way in the shard") from None
+            raise Unavailable("a large delete is in progress in the shard") from None
 
     async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource:
         opened: list[PieceSource] = []

@@ -1,7 +1,7 @@
 """Runs a handler for each message of a queue, and keeps the message hidden while it runs.
 
 Invariant: a slot claims a message only when it is free, and is free only when its handler has ended.
-Invariant: a message is acknowledged only if its handler returned without having been told that it was lost.
+Invariant: a message is acknowledged only if its handler returned without having seen that it was lost.
 """
 
 from __future__ import annotations

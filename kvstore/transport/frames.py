@@ -53,7 +53,7 @@ class FrameError(Exception):
 
 
 class Removed(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The sender's tombstone: replicas of the group up to this id are gone for good."""
+    """The sender's tombstone: replicas of the group up to this id are permanently removed."""
 
     group: _Int
     replica_id: _Int

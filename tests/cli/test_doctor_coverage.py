@@ -123,7 +123,7 @@ def test_every_alert_has_a_check(alert):
         ("tls_handshakes_failed", 1, [("handshakes_failed", REMARK)]),
         ("auth_failures", 1, [("auth_failures", REMARK)]),
         ("auth_denials", 1, [("auth_denials", REMARK)]),
-        ("stream_requests", {("write", "OVERLOADED"): 1}, [("told_to_retry", REMARK)]),
+        ("stream_requests", {("write", "OVERLOADED"): 1}, [("overload_refusals", REMARK)]),
         ("stream_requests", {("write", "OK"): 1}, []),
         ("loop_stall_seconds", 5, []),
         ("slow_requests", 300, []),

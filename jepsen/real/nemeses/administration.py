@@ -83,7 +83,7 @@ async def move(cluster: Cluster, shard: int, leaver: str, newcomer: str) -> int:
 
 
 class Membership(Nemesis):
-    """A node joins, and later one that is not needed for a quorum is removed for good."""
+    """A node joins, and later one that is not needed for a quorum is removed permanently."""
 
     name = "membership"
     seconds = (4.0, 10.0)

@@ -17,7 +17,7 @@ SETTINGS_MAX = 20
 
 
 class Membership(Fault):
-    """A node joins, and later one that is not needed for a quorum is removed for good."""
+    """A node joins, and later one that is not needed for a quorum is removed permanently."""
 
     name = "membership"
     seconds = (2.0, 10.0)

@@ -73,7 +73,7 @@ class WatchStream:
         self._dividing = asyncio.Lock()  # held while a watch is sent a divided revision
         self._fragmented: EtcdWatch | None = None  # the watch whose last fragment is still to come
         self._unfragmented = asyncio.Event()
-        self._postponed: list[Message] = []  # until then: only what was already under way
+        self._postponed: list[Message] = []  # sent after that fragment; holds only responses already in progress
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks(self._fail)
         self._answers: asyncio.Queue[_Answer] = asyncio.Queue(REQUESTS_MAX)

@@ -58,7 +58,7 @@ RULES = (
         "they were retried for too long, or a clock is wrong", "check the clocks of the clients and nodes",
     ),
     Rule(
-        "told_to_retry", "told_to_retry", REMARK, "requests refused with OVERLOADED",
+        "overload_refusals", "overload_refusals", REMARK, "requests refused with OVERLOADED",
         "a rate limit, a keyspace's share of watches or buffers, a locked key or a full queue made callers retry",
         "kvctl top  # load by keyspace",
     ),

@@ -30,7 +30,7 @@ BAD, WARNING, REMARK = "bad", "warning", "remark"
 
 # The checks that need each source
 OF_HEALTH = (
-    "certificate", "leader_changes", "replica_rebuilt", "slow_requests", "queues_full", "told_to_retry",
+    "certificate", "leader_changes", "replica_rebuilt", "slow_requests", "queues_full", "overload_refusals",
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials",
 )  # fmt: skip
 OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)

@@ -1,7 +1,7 @@
 """Releases the runs that have an owner but no execution.
 
 Invariant: a worker registers before its first claim and never reuses its id. If its registration is missing after one
-           of its held keys was read, it is therefore gone for good.
+           of its held keys was read, it is therefore permanently gone.
 """
 
 from __future__ import annotations

@@ -183,12 +183,12 @@ class Attempt:
                     result = call() if thread is None else await thread
                     if inspect.isawaitable(result):
                         result = await result
-            if progress.told:
+            if progress.saw_cancellation:
                 raise _Withdrawn
         except Exception as error:
-            if timeout and timeout.expired() and (progress.told or isinstance(error, TimeoutError)):
+            if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error
-            if progress.told:
+            if progress.saw_cancellation:
                 raise _Withdrawn from None
             raise
         except BaseException as error:
@@ -196,7 +196,9 @@ class Attempt:
                 raise
             if (task := asyncio.current_task()) and task.cancelling():
                 raise (error if isinstance(error, asyncio.CancelledError) else asyncio.CancelledError()) from None
-            raise (_Withdrawn() if progress.told else RuntimeError(f"step {step.name!r} raised {error!r}")) from error
+            raise (
+                _Withdrawn() if progress.saw_cancellation else RuntimeError(f"step {step.name!r} raised {error!r}")
+            ) from error
         finally:
             progress.end()
             if CURRENT.get() is self._context:

@@ -27,7 +27,7 @@ class AttemptProgress(Progress):
     """`beat`, `earlier_details` and `is_cancelled` work on any thread. `unwanted` must too."""
 
     def __init__(self, journal: Journal, position: str, call: str, unwanted: Callable[[], bool]) -> None:
-        self.told = False  # the step has seen that it is cancelled, so its outcome may be partial
+        self.saw_cancellation = False  # if so, the step's outcome may be partial
         self.silent = False  # the heartbeat timeout has expired
         self.journal = journal
         self._position = position
@@ -59,13 +59,13 @@ class AttemptProgress(Progress):
 
     def is_cancelled(self) -> bool:
         if self._ended or self._unwanted() or (self._timeout is not None and self._timeout.expired()):
-            self.told = True
+            self.saw_cancellation = True
         elif self._process == os.getpid():  # a forked child holds no lease
             try:
                 self.journal.check_lease()
             except Lost:
-                self.told = True
-        return self.told
+                self.saw_cancellation = True
+        return self.saw_cancellation
 
     def begin(self, timeout: asyncio.Timeout, silence: float | None) -> None:
         """Expire the attempt's `timeout` after `silence` seconds without a heartbeat."""

@@ -118,11 +118,11 @@ class Replay(Scheduler):
             self._branches[self._main] = _Branch("")
             self.run_ready()
         seen = sorted((one for one in self._unreached.values() if one.order), key=lambda one: one.order)
-        # A retry executes the code after the journal's end anew: it failed there, and may since have been corrected.
+        # On a retry, the code after the journal's end counts as new: it failed there, and may have been corrected.
         retried = bool(seen) and (seen[-1].finished_at or 0) < (self._run.retried_at or 0)
-        anew = seen[-1] if retried and len(seen) == len(self._unreached) else None
+        retried_from = seen[-1] if retried and len(seen) == len(self._unreached) else None
         for entry in seen:
-            self._repeating = entry is not anew
+            self._repeating = entry is not retried_from
             self.deliver(entry)
         if self._unreached:
             raise self._missing(next(iter(self._unreached.values())))

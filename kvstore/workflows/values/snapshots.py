@@ -170,7 +170,7 @@ class Writer:
         self._lost = 0
 
     def part(self, value: Any, what: str) -> Any:
-        """Never raises. `what` names the value if the workflow later uses it in vain."""
+        """Never raises. `what` names the value in the error if the workflow later uses a missing part."""
         budget = self.budget
         self.budget = room = max(budget, self._small)
         try:
