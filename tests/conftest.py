@@ -6,18 +6,16 @@ clone. A file runs on one worker, so that its module-scoped fixtures, some of th
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import os
 import signal
 from collections.abc import Generator
 from pathlib import Path
-from types import FrameType
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.required_tools"]
+pytest_plugins = ["tests.required_tools", "tests.timeouts"]
 
 FOLDER = Path(__file__).parent
 SLOW_FILES = {
@@ -102,28 +100,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group("compose"))
         elif not path.as_posix().startswith(SHARED):
             item.add_marker(pytest.mark.xdist_group(path.as_posix()))
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_timeout_set_timer() -> Generator[None, object, object]:
-    """Event loops log and discard the failure that pytest-timeout raises in a callback, but let SystemExit through."""
-    result = yield
-    fail = signal.getsignal(signal.SIGALRM)
-    if not callable(fail):  # --timeout-method=thread
-        return result
-
-    def on_alarm(number: int, frame: FrameType | None) -> None:
-        try:
-            fail(number, frame)
-        except pytest.fail.Exception as failure:
-            try:
-                tasks = asyncio.all_tasks()
-            except RuntimeError:  # no loop is running
-                raise failure from None
-            raise SystemExit("\n".join([f"{failure} Pending tasks:", *map(repr, tasks)])) from None
-
-    signal.signal(signal.SIGALRM, on_alarm)
-    return result
 
 
 @pytest.hookimpl(wrapper=True)
