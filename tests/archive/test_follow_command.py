@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.archive.storage import DirectoryStore
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.local_cluster import FreePort
+from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl
 
@@ -49,6 +49,8 @@ def follow(tmp_path, monkeypatch):
 
     with ExitStack() as stack:
         yield start
+    if (log := Path("follower.log")).exists():
+        print(log.read_text())  # shown if the test failed
 
 
 def contents(name="default"):
@@ -58,13 +60,6 @@ def contents(name="default"):
     except NotRestorable:
         return None
     return {row.key.decode(): (row.record.value.decode(), bool(row.ttl_ms)) for row in rows}
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, Path("follower.log").read_text()
-        time.sleep(0.1)
 
 
 def listed(ctl, name="default"):
@@ -77,7 +72,7 @@ def test_following_through_changes_kills_and_a_restore(follow):
         kv.put_many({"a": "1", "z": "1"})
         kv.put("t", "1", ttl=3_600)
         killed = follow(ctl.endpoints)
-        wait_for(lambda: contents() == {"a": ("1", False), "t": ("1", True), "z": ("1", False)})
+        eventually(lambda: contents() == {"a": ("1", False), "t": ("1", True), "z": ("1", False)})
         killed.kill()
 
         ctl("shards", "split", str(kv.routes()[0].id), "--at", "m")
@@ -86,8 +81,8 @@ def test_following_through_changes_kills_and_a_restore(follow):
         ctl("keyspaces", "create", "k8s", "--kind", "etcd")
         ctl("put", "pod", "1", "--keyspace", "k8s")
         first = follow(ctl.endpoints)
-        wait_for(lambda: contents() == {"t": ("1", False), "z": ("1", False)})
-        wait_for(lambda: contents("k8s") == {"pod": ("1", False)})
+        eventually(lambda: contents() == {"t": ("1", False), "z": ("1", False)})
+        eventually(lambda: contents("k8s") == {"pod": ("1", False)})
 
         second = follow(ctl.endpoints)
         assert first.wait(SECONDS_MAX) == 4
@@ -95,13 +90,13 @@ def test_following_through_changes_kills_and_a_restore(follow):
         ctl("keyspaces", "delete", "k8s", "--yes")
         ctl("keyspaces", "create", "k8s")
         kv.delete_range("a", "zz")
-        wait_for(lambda: contents("k8s") == contents() == {} and listed(ctl, "k8s")[0]["ended"])
+        eventually(lambda: contents("k8s") == contents() == {} and listed(ctl, "k8s")[0]["ended"])
         assert [(len(one["ranges"]), one["gaps"]) for one in listed(ctl)] == [(1, [])]
 
         ctl("put", "r", "1", "--keyspace", "k8s")
         ctl("backup", "b", "--only", "k8s")
         ctl("restore", "b", "--as", "default")
-        wait_for(lambda: contents() == {"r": ("1", False)})
+        eventually(lambda: contents() == {"r": ("1", False)})
         assert listed(ctl)[0]["gaps"][-1]["reason"] == "history was lost"
         assert "history was lost" in ctl("archive", "list", "arc").stdout
 
@@ -121,9 +116,9 @@ def test_a_replaced_cluster_gets_a_separate_history(follow):
         new.sync_client().put("k", "new")
         ctl = Kvctl(f"{old.endpoints[0]},{new.endpoints[0]}")
         follow(ctl.endpoints)
-        wait_for(lambda: contents() == {"k": ("old", False)})
+        eventually(lambda: contents() == {"k": ("old", False)})
         old.kill("n1")
-        wait_for(lambda: contents() == {"k": ("new", False)} and listed(ctl)[0]["ended"])
+        eventually(lambda: contents() == {"k": ("new", False)} and listed(ctl)[0]["ended"])
         before, after = listed(ctl)
         assert (before["cluster"] != after["cluster"], len(before["gaps"])) == (True, 1)
         ctl("restore", "arc", "--at", before["ranges"][0]["to"], "--only", "default", "--as", "copy")
@@ -151,17 +146,17 @@ def test_a_secured_cluster_through_one_node(follow, tmp_path):
 
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         first = follow(ctl.endpoints, "--only", "default", *reader, closed=address)
-        wait_for(lambda: contents() == {})
+        eventually(lambda: contents() == {})
         Path("reader").write_text(ctl.json("tokens", "rotate", "reader", *root)["token"])
         ctl("put", "k", "1", *root)
-        wait_for(lambda: contents() == {"k": ("1", False)})
+        eventually(lambda: contents() == {"k": ("1", False)})
 
         follow(ctl.endpoints, *root, closed=address)
         assert first.wait(SECONDS_MAX) == 4
         assert [one.name for one in Archive(DirectoryStore(Path("arc"))).cluster_at().policy.credentials] == ["reader"]
         cluster.kill("n1")
         cluster.sync_client(timeout=60).put("k", "2")
-        wait_for(lambda: contents() == {"k": ("2", False)})
+        eventually(lambda: contents() == {"k": ("2", False)})
         assert listed(ctl)[0]["gaps"] == []
 
 
@@ -170,7 +165,7 @@ def test_a_secured_cluster_through_one_node(follow, tmp_path):
     [
         (("list", "none"), 3, "no archive"),
         (("prune", "none"), 3, "no archive"),
-        (("follow", "none"), 1, "UNREACHABLE"),
+        (("follow", "none", "--timeout", "0.2"), 1, "UNREACHABLE"),
         (("follow", "none", "--interval", "0"), 2, "from 10ms to 1d"),
         (("follow", "none", "--interval", "nan"), 2, "expected a duration"),
         (("follow", "none", "--retain", "0"), 2, "at least 1s"),
