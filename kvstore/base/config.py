@@ -25,6 +25,15 @@ class ReadMode(StrEnum):
     LEASE = "lease"
 
 
+def timeout_scale(election_ms: int) -> float:
+    """The factor for each time limit that spans round trips between nodes.
+
+    Invariant: unscaled, those limits allow round trips of 400 ms. So any cluster works while its round trips take at
+    most 0.4 of the election timeout.
+    """
+    return max(1.0, election_ms / 1_000)
+
+
 class Phase(StrEnum):
     """A step in turning on a protection without downtime. Nodes in adjacent phases work together."""
 
@@ -157,12 +166,7 @@ class NodeConfig:
 
     @property
     def timeout_scale(self) -> float:
-        """The factor for each time limit that spans round trips between nodes.
-
-        Invariant: unscaled, those limits allow round trips of 400 ms. So any cluster works while its round trips take
-        at most 0.4 of the election timeout.
-        """
-        return max(1.0, self.election_ms / 1_000)
+        return timeout_scale(self.election_ms)
 
     def _check_etcd(self) -> None:
         taken = {split_address(self.listen)}

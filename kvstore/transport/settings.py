@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.base.config import timeout_scale
 from kvstore.base.limits import (
     KIB,
     PEER_MESSAGE_BYTES_MAX,
@@ -57,7 +58,7 @@ class TransportSettings:
         """
         beat_seconds = min(BEAT_SECONDS, election_ms / 4_000)
         return cls(
-            hello_seconds_max=HELLO_SECONDS * max(1.0, election_ms / 1_000),
+            hello_seconds_max=HELLO_SECONDS * timeout_scale(election_ms),
             beat_seconds=beat_seconds,
             silent_beats_max=round(CONNECTION_SILENT_SECONDS / beat_seconds),
         )
