@@ -45,6 +45,10 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     def lease_timers() -> dict[str, float]:
         return {"": sum(len(one.lease_clock.countdown.queue) for one in replicas.values() if one.state)}
 
+    def large_deletes() -> dict[str, float]:
+        return {"": sum(one.state.deletion is not None for one in replicas.values() if one.state)}
+
+    metrics.add_gauge("kvstore_etcd_large_deletes", large_deletes)
     metrics.add_gauge("kvstore_lease_timers", lease_timers)
     metrics.add_gauge("kvstore_history_bytes", history_bytes)
     metrics.add_gauge("kvstore_ttl_keys", ttl_keys)

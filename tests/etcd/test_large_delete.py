@@ -1,5 +1,7 @@
 """Deletes that are spread over several entries, through the etcd API. The thresholds are lowered."""
 
+import re
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -38,6 +40,14 @@ def fill(client, prefix, lease=0):
 def states(cluster):
     replicas = [one for node in cluster.nodes.values() for one in list(node.host.core.replicas.values())]
     return [one.state for one in replicas if one.state and one.state.settings and one.state.settings.etcd]
+
+
+def gauges(cluster):
+    values = set()
+    for name in cluster.nodes:
+        with urllib.request.urlopen(f"http://{cluster.address(name)}/metrics") as response:
+            values.add(float(re.search(rb"^kvstore_etcd_large_deletes (.*)$", response.read(), re.MULTILINE)[1]))
+    return values
 
 
 def test_it_has_one_revision_and_detaches_leased_keys(etcd, prefix):
@@ -145,8 +155,10 @@ def test_it_waits_for_room_in_the_memtable_and_completes_without_its_caller(etcd
             caller.finish()
             eventually(lambda: all(one.deletion for one in states(etcd_cluster)))
         assert {one.deletion.counts for one in states(etcd_cluster)} == {(0,)}
+        assert gauges(etcd_cluster) == {1}
     left = etcd.call("Range", **keys)
     assert (left.count, left.header.revision) == (0, revision + 1)
+    eventually(lambda: gauges(etcd_cluster) == {0})
 
 
 @pytest.mark.slow
