@@ -385,6 +385,20 @@ def add_read(core: Core, context: bytes, from_id: int) -> None:
     leading(core).read_only.waiting.append(ReadRequest(context, from_id))
 
 
+def on_read_index(core: Core, message: Message) -> None:
+    """The follower was in this term after its read arrived, and so are we. If we two are a quorum, no later term had a
+    leader by then, which is all that a round would show."""
+    if message.support and core.has_term_commit and core.tracker.is_quorum(frozenset((core.id, message.from_id))):
+        _send_read_index(core, message.from_id, core.log.commit, message.context)
+    else:
+        add_read(core, message.context, message.from_id)
+
+
+def _send_read_index(core: Core, peer_id: int, index: int, context: bytes) -> None:
+    _tell_asker(core, peer_id)
+    core.send(Message(MessageType.READ_INDEX_REPLY, to_id=peer_id, index=index, context=context))
+
+
 def confirm_rounds(core: Core) -> None:
     lead = leading(core)
     read_only = lead.read_only
@@ -397,15 +411,7 @@ def confirm_rounds(core: Core) -> None:
             if request.from_id == core.id:
                 core.read_states.append(ReadState(request.context, round_.index, core.term))
             else:
-                _tell_asker(core, request.from_id)
-                core.send(
-                    Message(
-                        MessageType.READ_INDEX_REPLY,
-                        to_id=request.from_id,
-                        index=round_.index,
-                        context=request.context,
-                    )
-                )
+                _send_read_index(core, request.from_id, round_.index, request.context)
 
 
 def shared_read_index(core: Core, peers: Collection[int]) -> int | None:

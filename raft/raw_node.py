@@ -155,6 +155,7 @@ class RawNode:
             message = Message(MessageType.READ_INDEX, to_id=core.leader_id, context=context)
             # This read decides when recovery ends, so the leader must learn of the loss before responding.
             follower.say_lost(core, message)
+            message.support = int(not core.barred and core.durable_term == core.term)
             core.send(message)
 
     def start_round(self, among: Collection[int]) -> bool:

@@ -138,7 +138,7 @@ def _on_peer(core: Core, message: Message) -> None:
         raise StepRefused(f"replica {message.from_id} is not a member")
     if kind == MessageType.READ_INDEX:
         leader.on_lost(core, message, progress)
-        leader.add_read(core, message.context, message.from_id)
+        leader.on_read_index(core, message)
     elif kind == MessageType.HEARTBEAT_REPLY:
         leader.on_heartbeat_reply(core, message, progress)
     elif kind == MessageType.SLEEP_REPLY:

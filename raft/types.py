@@ -34,7 +34,7 @@ class MessageType(IntEnum):
     HEARTBEAT_REPLY = 8  # echoes context; lease = promise given
     SNAPSHOT = 9  # metadata only; the driver transfers the data and steps this once it is ready to install
     TIMEOUT_NOW = 10  # leader -> transfer target: campaign at once
-    READ_INDEX = 11  # follower -> leader (forwarded read), with the requester's context
+    READ_INDEX = 11  # follower -> leader (forwarded read), with the requester's context; support = 1: count me
     READ_INDEX_REPLY = 12  # index = the read index for context
     SLEEP = 13  # leader -> peer: idle at (index, commit); stop the timers; context = the sleep round
     SLEEP_REPLY = 14  # echoes context; reject = the sender has pending work
