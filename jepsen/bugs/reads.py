@@ -40,11 +40,11 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.replica.read_path:add_read",
-                "if replica.failed or state is None or replica.raw.role != _LEADER:",
+                "if not (replica.is_leader and state is not None) and",
                 "if replica.state is not None and not replica.failed and not replica.is_leader:\n"
                 "                _serve(replica, request)\n"
                 "                return None\n"
-                "            if replica.failed or replica.state is None:",
+                "            if not (replica.is_leader and state is not None) and",
             ),
         ),
         world=Store("register", ("transfer", "slow", "restart", "partition-one"), _BY_ROUNDS),

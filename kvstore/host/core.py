@@ -57,6 +57,7 @@ READ_MESSAGES = (
     MessageType.READ_INDEX_REPLY,
 )
 _APPEND, _APPEND_REPLY, _SNAPSHOT = MessageType.APPEND, MessageType.APPEND_REPLY, MessageType.SNAPSHOT
+_READ_INDEX = MessageType.READ_INDEX
 
 
 class Persisted(msgspec.Struct):
@@ -257,6 +258,7 @@ class HostCore:
         if kind is _APPEND:
             self.dirty[replica.group] = replica
         elif kind is not _APPEND_REPLY and kind in READ_MESSAGES and not replica.starting:
+            replica.reads.need_timers += kind is _READ_INDEX  # or the group would hibernate between a follower's reads
             self.read_index.take_now(replica)
         else:
             self._mark_if_due(replica)

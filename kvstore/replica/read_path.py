@@ -20,7 +20,7 @@ from kvstore.base.limits import (
     SERVE_SECONDS_MAX,
 )
 from kvstore.operations import ReadOperation, Result, traits
-from kvstore.operations.etcd import ANY_STALENESS
+from kvstore.operations.etcd import ANY_STALENESS, NestedTxn, Range
 from kvstore.replica.bulk_reads import BulkRead, is_bulk
 from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import Round
@@ -28,9 +28,11 @@ from kvstore.replica.replica import Replica, bounded
 from kvstore.replica.requests import Answer, ReadRequest, ReplyTo, refusal
 from kvstore.state.locks import LOCKED
 from kvstore.wire.stream import LINEARIZABLE, Read, Refused, Results
-from raft import ReadState, Role
+from raft import ReadState
 
-_LEADER, _LEASE = Role.LEADER, ReadMode.LEASE  # looking up an enum member costs as much as a call
+FOLLOWER_READS = frozenset({Range, NestedTxn})
+FOLLOWER_LAG_MS = 50  # a follower whose earlier reads have waited this long leaves new ones to the leader
+_LEASE = ReadMode.LEASE  # looking up an enum member costs as much as a call
 
 
 def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
@@ -52,7 +54,7 @@ def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], rep
     )
     try:
         if frame.max_staleness_ms == LINEARIZABLE:
-            if replica.failed or state is None or replica.raw.role != _LEADER:
+            if not (replica.is_leader and state is not None) and not serves_as_follower(replica, operations, now_ms):
                 reply(replica.refuse_as_follower(frame, operations))
                 return None
             if environment.config.read_mode == _LEASE:
@@ -70,6 +72,18 @@ def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], rep
         _shed_read(replica, request)
         return None
     return request
+
+
+def serves_as_follower(replica: Replica, operations: Sequence[ReadOperation], now_ms: int) -> bool:
+    """Whether a follower may queue these linearizable reads. They wait for the leader's read index, as a leader's do.
+
+    Only the reads of the etcd API qualify: its keyspace is one shard, so nothing else can spread their load.
+    """
+    if replica.failed or replica.state is None or replica.installing or replica.starting or replica.removed:
+        return False
+    if not replica.raw.leader_id or replica.reads.waited_ms(now_ms) > FOLLOWER_LAG_MS:
+        return False
+    return FOLLOWER_READS.issuperset(map(type, operations))
 
 
 def _shed_read(replica: Replica, request: ReadRequest) -> None:

@@ -75,6 +75,11 @@ class Reads:
         """Whether reads are waiting and another round is allowed."""
         return bool(self.waiting) and len(self.rounds) < ROUNDS_MAX
 
+    def waited_ms(self, now_ms: int) -> int:
+        """The age of the oldest round that is not served yet. It stays after its reads have expired."""
+        oldest = self.confirmed[0] if self.confirmed else next(iter(self.rounds.values()), None)
+        return 0 if oldest is None else now_ms - oldest.began_ms
+
     def add(self, request: ReadRequest) -> bool:
         """Queue a read. Return False if the queue is full."""
         if len(self.waiting) >= PENDING_READS_MAX:

@@ -45,6 +45,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.router.attempts import error_of, in_doubt, locked, may_retry, misdated, moved
+from kvstore.router.follower_reads import FollowerReads
 from kvstore.router.forward import Forwarder
 from kvstore.router.local import overloaded, queue_read, stage_write
 from kvstore.router.node_frames import NodeFrames
@@ -72,6 +73,7 @@ class ShardRouter:
         self._map = shard_map
         self._forwarder = forwarder
         self._relay = Relay(shard_map, forwarder, self._limits)
+        self._followers = FollowerReads(environment, forwarder, self.ask_here)
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)
         self.keyspaces = shard_map.keyspaces
@@ -289,6 +291,8 @@ class ShardRouter:
         usable = self._has_replica(route.id)
         if usable and (stale or self._host.leads(route.id)):
             return await self.ask_here(frame)
+        if type(frame) is Read and (answer := await self._followers.ask(route, frame, here=usable)) is not None:
+            return answer
         address = self._next_hop(route, usable=usable)
         try:
             return await self._forwarder.ask(address, frame)

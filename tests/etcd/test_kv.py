@@ -122,3 +122,14 @@ def test_writes_survive_the_leader_and_serializable_reads_the_quorum():
         client.call("Put", key=b"late")  # the last node must acknowledge it, and so learns of the earlier commits
         cluster.kill(other)
         assert client.call("Range", key=b"early", serializable=True).kvs[0].value == b"v"
+
+
+def test_followers_serve_frequent_gets_and_see_each_completed_put(etcd_cluster, etcd, prefix, monkeypatch):
+    monkeypatch.setattr("kvstore.router.follower_reads.BUSY_MS", 60_000)
+    for name, node in etcd_cluster.nodes.items():
+        served = node.host.environment.metrics.reads_linearizable
+        with GrpcClient(etcd_cluster.etcd_address(name)) as reader:
+            for _ in range(10):
+                revision = etcd.call("Put", key=prefix, value=b"v").header.revision
+                assert reader.call("Range", key=prefix).kvs[0].mod_revision == revision
+        assert node.host.environment.metrics.reads_linearizable > served
