@@ -118,6 +118,19 @@ def test_leaderships_go_to_no_node_that_is_drained_or_down() -> None:
     assert all(plan.placement.leader != "b" for plan in plans(view, balance_leaders))
 
 
+def test_leaders_are_balanced_between_nodes_that_share_no_shard() -> None:
+    view = with_shards(picture("abcde", rules=WIDE), "abc", "abc", "bde", "cab", "dbc")
+    assert len(plans(view, balance_leaders)) == 2
+    assert [len(view.leaders[node]) for node in "abcde"] == [1] * 5
+    assert plans(view, balance_leaders) == []
+
+
+def test_the_meta_leader_leads_its_share_of_the_data_shards() -> None:
+    view = with_shards(picture("abc", rules=WIDE), "abc", "bca", "bca", "cab", first=1)
+    assert [told(plan) for plan in plans(view, balance_leaders)] == [">a"]
+    assert plans(view, balance_leaders) == []
+
+
 def test_the_meta_group_is_led_where_it_is() -> None:
     view = with_shards(picture("abc", rules=WIDE), "abc", "abc", first=1)
     (plan,) = plans(view, balance_leaders)

@@ -1,12 +1,13 @@
 """Balances leader counts, which spreads the work and limits the elections caused by one node's failure.
 
-Invariant: a transfer brings both nodes closer to the mean.
+Invariant: a transfer, or a pair of them through a third node, brings both ends closer to the mean.
 Invariant: the meta leader is never moved, because the driver would have to rebuild its view.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.model.moves import transfer
@@ -16,6 +17,12 @@ from kvstore.placement.model.view import View
 STEP = 0.99
 STEP_UNDER_LOAD = 1.5  # leaves room to separate hot shards even if each node leads only a few
 PAIRS_MAX = 100
+DETOURS_MAX = 4  # pairs for which every third node is tried
+
+
+def leader_counts(view: View) -> dict[str, float]:
+    """The shards led by each node that may lead. The meta group serves no client, so it only breaks ties."""
+    return {node: len(view.leaders[node]) - 0.5 * (META_SHARD in view.leaders[node]) for node in view.leading()}
 
 
 def leader_bounds(view: View) -> tuple[float, float]:
@@ -23,7 +30,7 @@ def leader_bounds(view: View) -> tuple[float, float]:
     nodes = view.leading()
     if not nodes:
         return 0.0, 0.0
-    mean = sum(len(view.leaders[node]) for node in nodes) / len(nodes)
+    mean = sum(map(int, leader_counts(view).values())) / len(nodes)
     tolerance = max(STEP, view.thresholds.balance_tolerance * mean)
     if max(view.load[node] for node in nodes) >= view.thresholds.load_ignored:
         tolerance = max(STEP_UNDER_LOAD, 2 * view.thresholds.balance_tolerance * mean)
@@ -32,28 +39,39 @@ def leader_bounds(view: View) -> tuple[float, float]:
 
 def balance_leaders(view: View) -> Iterator[Plan]:
     while view.has_room() and view.transfers < view.thresholds.transfers_max:
-        plan = _next(view)
-        if plan is None:
+        plans = _next(view)
+        if not plans:
             return
-        yield plan
+        yield from plans
 
 
-def _next(view: View) -> Plan | None:
+def _next(view: View) -> list[Plan]:
+    counts = leader_counts(view)
+    pairs = list(islice(_uneven(view, counts), PAIRS_MAX))
+    for source, target, reason in pairs:
+        if plan := _transfer(view, source, target, reason):
+            return [plan]
+    if view.transfers + 2 > view.thresholds.transfers_max or len(view.running) + 2 > view.thresholds.operators_max:
+        return []
+    for source, target, reason in pairs[:DETOURS_MAX]:  # in a larger cluster, the two often share no shard
+        for between in sorted(counts.keys() - {source, target}):
+            onward = _transfer(view, between, target, reason)
+            if onward and (first := _transfer(view, source, between, reason)):
+                return [onward, first]
+    return []
+
+
+def _uneven(view: View, counts: dict[str, float]) -> Iterator[tuple[str, str, str]]:
+    """Yield (source, target, reason), the most uneven first."""
     least, most = leader_bounds(view)
-    counts = {node: len(view.leaders[node]) for node in view.leading()}
     ranked = sorted(counts, key=lambda node: (-counts[node], node))
-    tried = 0
     for source in ranked:
         for target in reversed(ranked):
             outside = counts[source] > most or counts[target] < least
-            if not outside or counts[source] - counts[target] < 2:
+            if not outside or counts[source] - counts[target] <= 1:
                 break
-            reason = f"{view.name(source)} leads {counts[source]} shards, {view.name(target)} leads {counts[target]}"
-            plan = _transfer(view, source, target, reason)
-            tried += 1
-            if plan is not None or tried == PAIRS_MAX:
-                return plan
-    return None
+            more, fewer = len(view.leaders[source]), len(view.leaders[target])
+            yield source, target, f"{view.name(source)} leads {more} shards, {view.name(target)} leads {fewer}"
 
 
 def _transfer(view: View, source: str, target: str, reason: str) -> Plan | None:

@@ -18,7 +18,7 @@ from kvstore.placement.model.moves import make_plan, transfer
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
 from kvstore.placement.model.view import View
-from kvstore.placement.schedulers.leaders import leader_bounds
+from kvstore.placement.schedulers.leaders import leader_bounds, leader_counts
 from kvstore.placement.schedulers.replicas import Distance, in_bounds, replica_distances
 
 MARGIN = 0.05  # of the mean load of a node
@@ -114,7 +114,7 @@ def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: st
     """Return the plan if leader counts stay in bounds. Otherwise make room by transferring an idle shard's
     leadership to the source or off the target, provided that this costs less than the plan gains."""
     least, most = leader_bounds(view)
-    counts = {node: len(view.leaders[node]) for node in view.leading()}
+    counts = leader_counts(view)
     cost_max = shard.load * _gain(view, shard, source, target) / 2
     if counts[source] - 1 < least:
         givers = [node for node in counts if node != source and counts[node] - 1 >= least]
