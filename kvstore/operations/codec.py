@@ -69,7 +69,7 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits, *, cost_max: flo
                 continue
             traits = TRAITS[type(operation)]
             traits.check(operation, limits)
-            if traits.cost is not None and count > 1:
+            if traits.cost is not None and count > 1 and cost_max < math.inf:
                 cost += traits.cost(operation, lambda start, end, limit: 0) - 1
                 if cost > cost_max:
                     raise TooLarge(FRAME_TOO_COSTLY)

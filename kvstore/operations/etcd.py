@@ -5,7 +5,7 @@ Ranges are [start, end), and an empty end is unbounded. A single key is the rang
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -157,17 +157,13 @@ Step = Compare | Range | Update | Remove
 
 def steps_of(txn: NestedTxn) -> list[Step]:
     """The conditions and operations of both branches at every depth, in no particular order."""
-    steps: list[Step] = []
-    pending = [txn]
-    while pending:
-        txn = pending.pop()
-        steps += txn.conditions
-        for step in txn.then + txn.otherwise:
-            if isinstance(step, NestedTxn):
-                pending.append(step)
-            else:
-                steps.append(step)
-    return steps
+    steps: list[Any] = [*txn.conditions, *txn.then, *txn.otherwise]
+    if NestedTxn not in map(type, steps):
+        return steps
+    for step in steps:  # includes those that are appended
+        if type(step) is NestedTxn:
+            steps += (*step.conditions, *step.then, *step.otherwise)
+    return [step for step in steps if type(step) is not NestedTxn]
 
 
 def has_writes(txn: NestedTxn) -> bool:

@@ -34,13 +34,14 @@ def _check_bounds(start: bytes, end: bytes) -> None:
 
 
 def check_etcd_range(read: Range) -> None:
-    _check_bounds(read.start, read.end)
+    if len(read.start) > BOUND_BYTES_MAX or len(read.end) > BOUND_BYTES_MAX:
+        _check_bounds(read.start, read.end)
     if read.limit < 0 or read.revision < 0:
         raise Invalid("the limit and the revision of a range must not be negative")
 
 
 def _check_compare(compare: Compare) -> None:
-    if isinstance(compare, CompareRange):
+    if type(compare) is CompareRange:
         _check_bounds(compare.key, compare.end)
     else:
         check_key(compare.key)
@@ -58,15 +59,15 @@ def _check_txn(txn: NestedTxn, limits: Limits, depth: int, steps_left: int) -> i
     for condition in txn.conditions:
         _check_compare(condition)
     for step in txn.then + txn.otherwise:
-        if isinstance(step, Update):
+        if type(step) is Update:
             check_key(step.key)
             check_value(step.value or b"", limits)
             if step.lease:
                 check_lease_id(step.lease)
-        elif isinstance(step, Range):
+        elif type(step) is Range:
             check_etcd_range(step)
         elif isinstance(step, Remove):
             _check_bounds(step.start, step.end)
-        else:
+        elif isinstance(step, NestedTxn):
             steps_left = _check_txn(step, limits, depth + 1, steps_left)
     return steps_left

@@ -151,6 +151,18 @@ def _txn_cost(txn: keys.Txn | etcd.NestedTxn, keys_in: KeysIn) -> int:
     return max(1, _total_cost(txn.conditions, keys_in) + branch)
 
 
+def _nested_count(txn: etcd.NestedTxn) -> int:
+    if etcd.NestedTxn in map(type, txn.then + txn.otherwise):
+        return max(len(txn.conditions), count(txn.then), count(txn.otherwise))
+    return max(len(txn.conditions), len(txn.then), len(txn.otherwise))
+
+
+def _etcd_range_cost(read: etcd.Range, keys_in: KeysIn) -> int:
+    if read.end == read.start + b"\0":
+        return 1
+    return 1 + keys_in(read.start, read.end, TXN_VISITED_KEYS_MAX) // SCANNED_PER_COST
+
+
 def _prepare_cost(prepare: two_phase.Prepare, keys_in: KeysIn) -> int:
     """It also pays for the steps that finish its transaction, which are never refused."""
     return 4 if prepare.txn is None else 4 + 2 * _txn_cost(prepare.txn, keys_in)
@@ -343,14 +355,14 @@ TRAITS: dict[type, Traits] = {
         check=lambda one, limits: check_etcd_range(one),
         locks=lambda one: [] if one.revision else _etcd_locks(one.start, one.end),
         longest_key=lambda one: len(one.start),
-        cost=lambda one, keys_in: 1 + _etcd_keys(one.start, one.end, keys_in) // SCANNED_PER_COST,
+        cost=_etcd_range_cost,
     ),
     etcd.NestedTxn: replace(
         _TRANSACTION,
         results=(etcd.NestedDone,),
         check=check_nested,
         steps=etcd.steps_of,
-        count=lambda one: max(len(one.conditions), count(one.then), count(one.otherwise)),
+        count=_nested_count,
     ),
     etcd.Update: replace(_PUT, results=(etcd.Changed,), locks=_leased_locks),
     etcd.Remove: replace(
@@ -479,6 +491,9 @@ def cost(operations: Sequence[Step], size: int = 0, keys_in: KeysIn = full_page)
 
 
 def _total_cost(steps: Sequence[Step], keys_in: KeysIn) -> int:
-    if COST_ONE.issuperset(map(type, steps)):
+    if len(steps) > 2 and COST_ONE.issuperset(map(type, steps)):
         return len(steps)
-    return sum([1 if (of := TRAITS[type(one)].cost) is None else of(one, keys_in) for one in steps])
+    total = 0
+    for one in steps:
+        total += 1 if (of := TRAITS[type(one)].cost) is None else of(one, keys_in)
+    return total

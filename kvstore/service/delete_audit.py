@@ -16,7 +16,7 @@ from urllib.parse import quote
 from kvstore.base.clock import Clock
 from kvstore.base.rate_limit import Throttle
 from kvstore.operations import DeleteRange, Failure, RangeDeleted, Txn, TxnDone
-from kvstore.operations.etcd import Changed, CompactTo, NestedDone, NestedTxn, Remove, steps_of
+from kvstore.operations.etcd import Changed, CompactTo, NestedDone, NestedTxn, Range, Remove, Update, steps_of
 from kvstore.service.audit import AuditLog
 from kvstore.service.authenticator import Caller
 
@@ -24,6 +24,7 @@ LINES_PER_SECOND = 2  # per principal and keyspace, besides the merged ones
 LINES_BURST = 100
 MERGE_SECONDS = 1.0
 _KINDS = frozenset({DeleteRange, Txn, NestedTxn, CompactTo})
+_NO_DELETES = frozenset({Range, Update})
 
 
 @dataclass(slots=True)
@@ -50,7 +51,12 @@ class _Deleted:
 def is_audited(operations: Sequence[object]) -> bool:
     if _KINDS.isdisjoint(map(type, operations)):
         return False
-    return any(type(one) is CompactTo or any(_deletions(one, None)) for one in operations)
+    for one in operations:
+        if type(one) is NestedTxn and _NO_DELETES.issuperset(map(type, one.then + one.otherwise)):
+            continue
+        if type(one) is CompactTo or any(_deletions(one, None)):
+            return True
+    return False
 
 
 def _deletions(operation: object, result: object) -> Iterator[_Deleted]:

@@ -25,11 +25,13 @@ def owned_operations(operations: Sequence[Mutation | ReadOperation]) -> list[Own
         return []
     found: list[Owned] = []
     for operation in operations:
-        if isinstance(operation, Txn):
+        if type(operation) is NestedTxn:  # the outermost owner applies at every depth
+            for step in steps_of(operation):
+                if type(step) is Update and step.lease:
+                    found.append(operation)
+                    break
+        elif isinstance(operation, Txn):
             found += [one for one in operation.then + operation.otherwise if isinstance(one, LeasedPut)]
-        elif isinstance(operation, NestedTxn):  # the outermost owner applies at every depth
-            if any(isinstance(step, Update) and step.lease for step in steps_of(operation)):
-                found.append(operation)
         elif isinstance(operation, Owned):
             found.append(operation)
     return found

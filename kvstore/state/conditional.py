@@ -119,6 +119,11 @@ def satisfies(actual: bytes | int, condition: Compare) -> bool:
     return type(actual) is type(condition.operand) and _OPERATORS[condition.operator](actual, condition.operand)
 
 
+def visit_cost(size: int, keys: int = 1) -> int:
+    """What reading records takes from the entry's budget."""
+    return keys * _ITEM_BYTES + size // _VISIT_DISCOUNT
+
+
 class Evaluation:
     """Evaluates the part of one transaction in [start, end). Its writes appear in results with `revision`."""
 
@@ -288,7 +293,7 @@ class Evaluation:
                 low, high = (low, pairs[-1][0]) if reverse else (pairs[-1][0] + b"\0", high)
 
     def _visit(self, size: int, keys: int = 1) -> None:
-        self._executor.budget -= keys * _ITEM_BYTES + size // _VISIT_DISCOUNT
+        self._executor.budget -= visit_cost(size, keys)
         self._left = self._left[0] - keys, self._left[1] - size
         if self._left[0] < 0 or self._left[1] < 0:
             raise Rejected(READS_TOO_MUCH)

@@ -31,7 +31,7 @@ from kvstore.operations.traits import Access, footprint
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.change_limits import CHANGES_TOO_LARGE
 from kvstore.state.change_log import CHANGE_BYTES, REVISION_BYTES_MAX
-from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies
+from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies, visit_cost
 from kvstore.state.deletion import Sweep
 from kvstore.state.etcd_refusals import MISSING_KEY, TOO_MANY_RANGES, unreadable
 from kvstore.state.history import History
@@ -57,12 +57,42 @@ def execute_nested(
     executor: Executor, history: History, txn: NestedTxn, *, may_spread: bool = True
 ) -> NestedDone | Failure:
     """Run a transaction that meets no lock, or return SPREAD."""
+    if (done := _replace_if(executor, txn)) is not None:
+        return done
     budget, may_spread = executor.budget, may_spread and executor.rules >= RULES_0_4
     result, intents = NestedEvaluation(executor, history, txn, may_spread=may_spread).evaluate()
     if result is SPREAD:
         executor.budget = budget  # for the next evaluation
     apply_intents(executor, intents)
     return result
+
+
+def _replace_if(executor: Executor, txn: NestedTxn) -> NestedDone | None:
+    """The hot path: a plain put whose one condition, on the same key's record, holds. Otherwise None.
+
+    Invariant: the result, the changes and the entry's budget are exactly those that NestedEvaluation gives.
+    """
+    if len(txn.conditions) != 1 or len(txn.then) != 1 or executor.budget < _RESULT_BYTES:
+        return None
+    condition, update = txn.conditions[0], txn.then[0]
+    if type(update) is not Update or update.value is None or update.lease != 0 or update.previous:
+        return None
+    if type(condition) is not Compare or condition.key != update.key or condition.target == "lease":
+        return None
+    key = executor.prefix + update.key
+    old = executor.store.get(key)
+    if not satisfies(0 if old is None else getattr(old, condition.target), condition):
+        return None
+    replaced = 0 if old is None else len(old.value)
+    if CHANGE_BYTES + len(key) + len(update.value) + replaced > REVISION_BYTES_MAX:
+        return None
+    executor.budget -= 2 * visit_cost(replaced) + _RESULT_BYTES
+    revision = executor.revision + 1
+    executor.write(key, update.value, revision)
+    executor.revision = revision
+    if executor.log is not None and executor.leases.has_keys:
+        executor.log.combine(revision)
+    return NestedDone(revision, True, [Changed(revision, 1)])
 
 
 def _operations(path: _Path) -> list[Range | Update | Remove]:

@@ -114,7 +114,8 @@ def _execute(
     etcd: EtcdReader | None = None
     results: list[Result] = []
     for operation in operations:
-        _check_size(loaded if past is None else loaded + past.value_bytes)
+        if loaded or past is not None:
+            _check_size(loaded if past is None else loaded + past.value_bytes)
         if type(operation) is Get:
             results.append(next(gets))
         elif isinstance(operation, EtcdRead):  # the one shard of an etcd keyspace covers every key

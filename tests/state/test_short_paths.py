@@ -9,13 +9,17 @@ from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Compare, Delete, Get, LeasedPut, Put, TimedPut, Txn
 from kvstore.operations.clipping import fits
+from kvstore.operations.etcd import NestedTxn, Range, Remove, Update
 from kvstore.operations.snapshots import PinCut
-from kvstore.state import history
+from kvstore.state import history, nested
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.conditional import Evaluation
 from kvstore.state.history import History, Settings
 from kvstore.state.maintenance import Compact, Configure
+from kvstore.state.shard_meta import StateLimits
+from tests.state.etcd_model import LEASES
 from tests.state.machine import Machine, descriptor, write
+from tests.state.test_etcd import configured
 from tests.state.test_history import AMPLE, KEYS, Keyspace
 
 
@@ -113,3 +117,31 @@ def test_the_short_path_drops_history_at_the_entry_where_its_pin_expires(ttl_ms)
     assert shard.history.size > 10_000
     space.do(shard, Put(0, b"a", b"1"))
     assert (shard.history.pins, shard.history.size <= 10_000) == ((), True)
+
+
+def conditional_puts(seed):
+    """The results, budgets and records after a random log in which an entry's budget often runs out."""
+    rng, machine, seen = random.Random(seed), configured(Machine(StateLimits(result_bytes_max=900))), []
+
+    def transaction():
+        key, other = rng.choices([b"a", b"b"], k=2)
+        target = rng.choice(["mod_revision", "create_revision", "version", "value", "lease"])
+        operand = rng.choice([b"", b"v"]) if target == "value" else rng.choice([0, 1, machine.state.revision])
+        condition = Compare(rng.choice([key, key, other]), target, rng.choice(["==", "!=", "<", ">"]), operand)
+        value, lease = rng.choice([b"", b"v", bytes(700), None]), rng.choice([0, 0, 0, 0, None, LEASES[0]])
+        then = Remove(key, key + b"\0") if rng.random() < 0.15 else Update(key, value, lease, rng.random() < 0.1)
+        return NestedTxn(0, [condition], [then], [Range(0, key, key + b"\0")])
+
+    for _ in range(400):
+        seen += [machine.plain(*[transaction() for _ in range(rng.randint(1, 9))]), machine.state._executor.budget]
+    return seen, machine.state.image(), machine.store.scan(b"", b"\xff" * 9, limit=10**6, bytes_max=10**9)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_conditional_put_of_etcd_leaves_the_same_state(seed, monkeypatch):
+    taken, replace_if = [], nested._replace_if
+    monkeypatch.setattr(nested, "_replace_if", lambda *args: taken.append(replace_if(*args)) or taken[-1])
+    short = conditional_puts(seed)
+    assert sum(map(bool, taken)) > 100
+    monkeypatch.setattr(nested, "_replace_if", lambda *_: None)
+    assert short == conditional_puts(seed)
