@@ -20,7 +20,7 @@ BUGS = (
         name="etcd-range-from-a-replica",
         says="An etcd read is serializable, so an isolated node answers it from its own replica.",
         seen="etcd 0.4 (Jepsen 2014)",
-        patches=(Edit("kvstore.api.etcd.batcher:Batcher.read", "_Mode.LINEARIZABLE", "_Mode.SERIALIZABLE"),),
+        patches=(Edit("kvstore.api.etcd.batcher:Batcher.get", "_LINEARIZABLE", "_SERIALIZABLE"),),
         world=Store("etcd", ("partition-one", "partition-leader"), {"nodes": 3}),
     ),
     Bug(

@@ -48,7 +48,7 @@ class Keyspaces:
             except DamagedRecord:
                 return self._numbers  # other readers of the meta state handle the corruption
             self._seen = (state, state.revision)
-        if meta is not None and meta.leads is not None:
+        if not self.certain and meta is not None and meta.leads is not None:
             self.certain = True
         return self._numbers
 

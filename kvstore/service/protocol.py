@@ -6,7 +6,7 @@ Invariant: `reply` is called exactly once, on the event loop, within the frame's
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from msgspec import UnsetType
@@ -26,6 +26,11 @@ from kvstore.wire.events import Event
 from kvstore.wire.stream import Gets, Mutate, Poll, Read, Refused, Results, Routes, Watch, Writes, Written
 
 ReplyTo = Callable[[Results | Refused], None]
+
+
+Resume = Callable[[int], Awaitable[list[Result]]]
+"""Finishes a request whose first attempt failed, at least in part, within the given milliseconds. Raises KVError."""
+Continue = Callable[[list[Result] | Resume], None]
 
 
 class LeaderHere(Protocol):
@@ -160,6 +165,22 @@ class DataService(Protocol):
 
     def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
         """The key's shard if this node leads it. Valid until the caller's next await."""
+
+    def send_here(
+        self,
+        keyspace: str,
+        operations: list[Any],
+        reply: Continue,
+        *,
+        timeout_ms: int,
+        session: bytes = b"",
+        low: int = 0,
+        request: Mutation | None = None,
+    ) -> bool:
+        """Begin `execute`, or without a session `query`, if this node leads the etcd keyspace. Raises KVError.
+
+        The operations name single keys. They wait for `begin_reads`, `begin_writes` or the next loop iteration.
+        """
 
     async def retry_routed(
         self,

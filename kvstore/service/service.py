@@ -35,6 +35,7 @@ from kvstore.operations import (
     ReadOperation,
     Result,
 )
+from kvstore.operations.traits import TRAITS
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.router.attempts import error_of
@@ -48,6 +49,7 @@ from kvstore.service.gate import Gate
 from kvstore.service.handlers import ATOMIC, Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
 from kvstore.service.lease_owners import Owned, owned_operations, set_owner
+from kvstore.service.protocol import Continue
 from kvstore.service.tenants import Bucket
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
@@ -325,6 +327,59 @@ class Service:
     def leader_here(self, keyspace: str, key: bytes) -> LocalLeader | None:
         found = self._router.local_leader(keyspace, key)
         return None if found is None else LocalLeader(self, *found)
+
+    def send_here(
+        self,
+        keyspace: str,
+        operations: list[Any],
+        reply: Continue,
+        *,
+        timeout_ms: int,
+        session: bytes = b"",
+        low: int = 0,
+        request: Mutation | None = None,
+    ) -> bool:
+        if (found := self._router.local_leader(keyspace, b"")) is None:
+            return False
+        replica, route = found
+        frame: Mutate | Read
+        if session:
+            frame = _write_frame(operations, timeout_ms, session, low, replica.stamp_now(), request)
+        else:
+            frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, NO_OPERATIONS)
+        self._admit(route.keyspace, operations, frame)
+        frame.shard, frame.version, frame.keyspace = route.id, route.version, route.keyspace
+        on_answer = partial(self._on_answer_here, operations, frame, reply)
+        if type(frame) is Read:
+            for operation in operations:
+                TRAITS[type(operation)].check(operation, self._limits)
+            self._router.read(frame, operations, on_answer)
+        elif (refused := overloaded(replica, frame)) is not None:
+            on_answer(refused)
+        else:
+            assert type(frame) is Mutate
+            limits = self._limits.for_keyspace(etcd=True)
+            self._router.mutate(frame, ops.decode_mutations(frame.operations, limits), on_answer)
+        return True
+
+    def _on_answer_here(
+        self, operations: list[Any], frame: Mutate | Read, reply: Continue, answer: Results | Refused
+    ) -> None:
+        """Runs inside the host, which an exception would stop."""
+        if type(answer) is Results and ops.Failure not in map(type, answer.results):
+            self._router.after_iteration(partial(reply, answer.results))
+            return
+        if type(frame) is Read:
+            frame.operations = msgspec.Raw(ops.encode(operations))
+        elif type(frame) is Mutate and (type(answer) is not Refused or answer.definite):
+            frame.issued_at = 0  # no attempt is in doubt, so the next leader may date it
+        frame.shard = frame.version = 0
+
+        async def resume(timeout_ms: int) -> list[Result]:
+            frame.timeout_ms = timeout_ms
+            return (await self._router.send(frame.keyspace, operations[0], frame, answered=answer)).results
+
+        self._router.after_iteration(partial(reply, resume))
 
     async def retry_routed(
         self,

@@ -138,7 +138,7 @@ async def test_cancelled_requests_do_not_affect_the_others():
     service = Service()
     futures = put_all(Batcher(), service.call())
     futures[0].cancel()
-    await asyncio.sleep(0)
+    await asyncio.sleep(0.0005)  # while the service has the call
     futures[1].cancel()
     assert await outcomes(futures[2:]) == KEYS[2:]
     assert [one["keys"] for one in service.calls] == [KEYS[1:]]

@@ -277,7 +277,7 @@ async def test_unread_responses_are_bounded_per_connection_and_node(server, monk
         for _ in range(10):
             client.start("/large")
         await client.push()
-        assert 3 * MIB < max(server.pool.connections.values()) <= 5 * MIB
+        assert 3 * MIB < max(one.recorded for one in server.pool.connections) <= 5 * MIB
         assert server.pool.bytes <= 10 * MIB
     assert server.metrics.etcd_connections_dropped
     stream = modest.start("/large")

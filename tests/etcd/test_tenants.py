@@ -98,6 +98,25 @@ def test_every_rpc_needs_a_grant_on_the_keyspace(cluster, connect):
                 assert (body["error"] if method.streaming else body)["message"].removeprefix("etcdserver: ") in texts
 
 
+def test_a_connection_does_not_keep_an_earlier_calls_identity_or_keyspace(cluster, connect):
+    name, key = next(_names), {"key": b"repeated"}
+    red, blue = create(cluster, "red", name=name), create(cluster, "blue")
+    with grpc.insecure_channel(cluster.etcd_address("n1", "etcd")) as channel:
+        get = channel.unary_unary("/etcdserverpb.KV/Range", pb.RangeRequest.SerializeToString)
+
+        def answer(token):
+            try:
+                return pb.RangeResponse.FromString(get(pb.RangeRequest(**key), metadata=[("token", token)])).count
+            except grpc.RpcError as error:
+                return error.details().removeprefix("etcdserver: ")
+
+        connect(red).call("Put", **key)
+        assert [answer(token) for token in (red, red, blue, red, "", red)] == [1, 1, 0, 1, "user name is empty", 1]
+        connect(red).call("DeleteRange", **key)
+        administer(cluster, "DELETE", f"tokens/{name}")
+        assert answer(red) == "invalid auth token"
+
+
 def test_tenants_of_one_listener_are_isolated(cluster, connect):
     red, blue = (connect(create(cluster, keyspace, access="admin")) for keyspace in ("red", "blue"))
     blue.call("DeleteRange", **EVERYTHING)

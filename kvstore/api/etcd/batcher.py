@@ -16,12 +16,13 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from kvstore.api.etcd.errors import rpc_error
-from kvstore.api.etcd.rpc import Call, RpcError, Status
+from kvstore.api.etcd.rpc import Call, Receiver, RpcError, Status
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import COST_BYTES, ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
@@ -30,6 +31,7 @@ from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result,
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
 from kvstore.router.attempts import error_of_failure
 from kvstore.service.delete_audit import is_audited
+from kvstore.service.protocol import Resume
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
@@ -43,6 +45,7 @@ RETRY_SECONDS = 0.02
 assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 1
 
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
+_SINGLE_KEYS = object()  # marks the batches that need no task on the leader
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
 
@@ -56,34 +59,34 @@ class _Mode(IntEnum):
     SERIALIZABLE = 2
 
 
+_WRITE, _LINEARIZABLE, _SERIALIZABLE = _Mode  # looking up an enum member costs as much as a call
+
+
 class _Request(msgspec.Struct, gc=False):
     call: Call
     operation: Any
     finish: Finish | None
-    future: asyncio.Future[Any]
+    receiver: Receiver
     mode: _Mode
-
-    def succeed(self, result: Result) -> None:
-        if not self.future.done():
-            try:
-                self.future.set_result(result if self.finish is None else self.finish(self.call, result))
-            except RpcError as error:
-                self.future.set_exception(error)
 
     def fail(self, error: Exception) -> None:
-        if self.mode is _Mode.WRITE and isinstance(error, RpcError) and error.status == Status.UNAVAILABLE:
+        if self.mode is _WRITE and isinstance(error, RpcError) and error.status == Status.UNAVAILABLE:
             self.call.traffic.writes_failed += 1
-        if not self.future.done():
-            self.future.set_exception(error)
+        if not self.receiver.done():
+            self.receiver.set_exception(error)
 
 
-class _Batch(msgspec.Struct):
+class _Batch(msgspec.Struct, eq=False):
     keyspace: str
     mode: _Mode
+    single_keys: bool
     allowance: Shares
+    deadline: float
     requests: list[_Request] = []
     size: int = 0
     cost: int = 0
+    started: bool = False
+    session: bytes = b""  # held while `send_here` has the requests
 
 
 class Batcher:
@@ -91,7 +94,8 @@ class Batcher:
 
     def __init__(self) -> None:
         self._open: dict[tuple[object, ...], _Batch] = {}
-        self._tasks: dict[asyncio.Task[None], _Batch] = {}
+        self._due: list[_Batch] = []  # in the next loop iteration
+        self._batches: dict[_Batch, asyncio.Task[None] | None] = {}  # all that are unfinished
         self._ordinary = Shares(PENDING_BYTES_MAX)
         self._renewals = Shares(PENDING_RENEWALS_MAX * REQUEST_OVERHEAD_BYTES)
         self._sessions: deque[bytes] = deque(maxlen=IDLE_SESSIONS_MAX)
@@ -99,19 +103,33 @@ class Batcher:
 
     def write(self, call: Call, operation: Mutation, finish: Finish | None = None) -> asyncio.Future[Any]:
         """Sets the operation's `seq`, so concurrent calls must not share the object."""
-        return self._add(call, operation, finish, _Mode.WRITE, type(operation) in traits.COST_ONE)
+        future, size = asyncio.get_running_loop().create_future(), len(encode(operation))
+        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
+        address = call.caller.address if is_audited((operation,)) else ""  # for the audit line
+        request = _Request(call, operation, finish, future, _WRITE)
+        self._add(request, size, traits.cost((operation,), size), allowance, address)
+        return future
 
     def read(
-        self,
-        call: Call,
-        operation: ReadOperation,
-        finish: Finish | None = None,
-        *,
-        serializable: bool = False,
-        one_key: bool = False,
+        self, call: Call, operation: ReadOperation, finish: Finish | None = None, *, serializable: bool = False
     ) -> asyncio.Future[Any]:
-        """`one_key` saves working out the cost of a plain get."""
-        return self._add(call, operation, finish, _Mode.SERIALIZABLE if serializable else _Mode.LINEARIZABLE, one_key)
+        future, size = asyncio.get_running_loop().create_future(), len(encode(operation))
+        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
+        request = _Request(call, operation, finish, future, _SERIALIZABLE if serializable else _LINEARIZABLE)
+        cost = traits.cost((operation,), size)
+        self._add(request, size, cost, allowance, cost > 1)
+        return future
+
+    def change(self, call: Call, operation: Mutation, finish: Finish, receiver: Receiver, size: int, keys: int) -> None:
+        """Like `write`, for an operation of about `size` bytes that touches a known number of single keys."""
+        request = _Request(call, operation, finish, receiver, _WRITE)
+        self._add(request, size, keys + size // COST_BYTES, self._ordinary, _SINGLE_KEYS)
+
+    def get(self, call: Call, operation: Range, finish: Finish, receiver: Receiver, serializable: bool) -> None:
+        """Like `read`, for one key."""
+        request = _Request(call, operation, finish, receiver, _SERIALIZABLE if serializable else _LINEARIZABLE)
+        size = 2 * len(operation.start)
+        self._add(request, size, 1 + size // COST_BYTES, self._ordinary, _SINGLE_KEYS)
 
     async def read_nearby(self, call: Call, operation: Range, *, serializable: bool) -> Ranged:
         """Read at a revision that is known to exist. Any replica that has applied it gives the same result."""
@@ -126,66 +144,127 @@ class Batcher:
         return ranged
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
-
-    def _add(
-        self, call: Call, operation: traits.Operation, finish: Finish | None, mode: _Mode, one_key: bool
-    ) -> asyncio.Future[Any]:
-        loop = asyncio.get_running_loop()
-        future = loop.create_future()
-        keyspace, caller = call.keyspace, call.caller
-        size = len(encode(operation))
-        cost = 1 if one_key and size < COST_BYTES else traits.cost((operation,), size)
-        size += REQUEST_OVERHEAD_BYTES
-        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
-        if not allowance.allows(keyspace, size):
-            call.shed(cost)
-            future.set_exception(rpc_error(Overloaded()))
-            return future
-        allowance.add(keyspace, size)
-        heavy = cost > 1 and mode is not _Mode.WRITE
-        address = caller.address if mode is _Mode.WRITE and is_audited((operation,)) else ""  # for the audit line
-        key = (keyspace, mode, allowance, heavy, address, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
-        batch = self._open.get(key)
-        if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
-            batch = self._open[key] = _Batch(keyspace, mode, allowance)
-            task = loop.create_task(self._run(key, batch, loop.time() + call.timeout_ms / 1_000))
-            self._tasks[task] = batch
-            task.add_done_callback(self._release)
-        batch.requests.append(_Request(call, operation, finish, future, mode))
-        batch.size += size
-        batch.cost += cost
-        return future
-
-    async def _run(self, key: tuple[object, ...], batch: _Batch, deadline: float) -> None:
-        if self._open.get(key) is batch:
-            del self._open[key]
-        traffic, writes = batch.requests[0].call.traffic, len(batch.requests) if batch.mode is _Mode.WRITE else 0
-        traffic.writes_pending += writes
-        try:
-            await self._complete(batch.requests, batch.mode, deadline)
-        except Exception as error:  # a bug, which each request's transport reports
-            for request in batch.requests:
-                request.fail(error)
-        finally:
-            traffic.writes_pending -= writes
-
-    def _release(self, task: asyncio.Task[None]) -> None:
-        batch = self._tasks.pop(task)
-        batch.allowance.add(batch.keyspace, -batch.size)
-        if task.cancelled():
-            self._open.clear()  # the task may not have started
+        tasks = [task for task in self._batches.values() if task is not None]
+        self._open.clear()
+        self._due.clear()
+        for batch in list(self._batches):
+            self._release(batch)
             for request in batch.requests:
                 request.fail(rpc_error(Timeout("the node stopped; the outcome is unknown")))
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
 
-    async def _complete(self, requests: list[_Request], mode: _Mode, deadline: float) -> None:
+    def _add(self, request: _Request, size: int, cost: int, allowance: Shares, apart: object) -> None:
+        """Requests share a call only if their `apart` is equal."""
+        call, mode = request.call, request.mode
+        keyspace, caller = call.keyspace, call.caller
+        size += REQUEST_OVERHEAD_BYTES
+        if not allowance.allows(keyspace, size):
+            call.shed(cost)
+            request.receiver.set_exception(rpc_error(Overloaded()))
+            return
+        allowance.add(keyspace, size)
+        key = (keyspace, mode, allowance, apart, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        batch = self._open.get(key)
+        if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
+            loop = asyncio.get_running_loop()
+            deadline = loop.time() + call.timeout_ms / 1_000
+            batch = self._open[key] = _Batch(keyspace, mode, apart is _SINGLE_KEYS, allowance, deadline)
+            self._batches[batch] = None
+            if not self._due:
+                loop.call_soon(self._start_due)
+            self._due.append(batch)
+        batch.requests.append(request)
+        batch.size += size
+        batch.cost += cost
+
+    def _start_due(self) -> None:
+        due, self._due = self._due, []
+        self._open.clear()
+        service = None
+        for batch in due:
+            call = batch.requests[0].call
+            if batch.mode is _WRITE:
+                call.traffic.writes_pending += len(batch.requests)
+            batch.started = True
+            if batch.single_keys and batch.mode is not _SERIALIZABLE and self._send_here(batch):
+                service = call.service
+            else:
+                self._spawn(batch, None)
+        if service is not None:  # only now, so that the batches share their messages
+            service.begin_reads()
+            service.begin_writes()
+
+    def _send_here(self, batch: _Batch) -> bool:
+        """Return False if the batch has not been offered to the service."""
+        requests = batch.requests
+        call, operations = requests[0].call, [one.operation for one in requests if not one.receiver.done()]
+        if len(operations) < len(requests):
+            return False
+        low = 0
+        if batch.mode is _WRITE:
+            batch.session, low = self._take_session(operations)
+        try:
+            sent = call.service.send_here(
+                call.keyspace,
+                operations,
+                partial(self._on_answer, batch),
+                timeout_ms=call.timeout_ms,
+                session=batch.session,
+                low=low,
+                request=_SESSION_REQUEST,
+            )
+        except Exception as error:
+            self._spawn(batch, partial(_raise, error))
+            return True
+        if not sent and batch.session:
+            self._sessions.append(batch.session)
+            batch.session = b""
+        return sent
+
+    def _on_answer(self, batch: _Batch, answer: list[Result] | Resume) -> None:
+        if batch not in self._batches:
+            return  # the node is stopping
+        if not isinstance(answer, list):
+            self._spawn(batch, answer)
+            return
+        self._release(batch)
+        try:
+            _deliver(batch.requests, answer, may_retry=False)
+        except Exception as error:
+            _fail_all(batch, error)
+
+    def _spawn(self, batch: _Batch, resume: Resume | None) -> None:
+        self._batches[batch] = asyncio.get_running_loop().create_task(self._run(batch, resume))
+
+    async def _run(self, batch: _Batch, resume: Resume | None) -> None:
+        try:
+            await self._complete(batch.requests, batch.mode, batch.deadline, resume)
+        except Exception as error:
+            _fail_all(batch, error)
+        finally:
+            if batch in self._batches:
+                self._release(batch)
+
+    def _release(self, batch: _Batch) -> None:
+        del self._batches[batch]
+        batch.allowance.add(batch.keyspace, -batch.size)
+        if batch.mode is _WRITE and batch.started:
+            batch.requests[0].call.traffic.writes_pending -= len(batch.requests)
+        if batch.session:
+            self._sessions.append(batch.session)
+
+    async def _complete(
+        self, requests: list[_Request], mode: _Mode, deadline: float, resume: Resume | None = None
+    ) -> None:
+        """`resume` finishes a call that already has all the requests."""
         loop = asyncio.get_running_loop()
-        while requests := [one for one in requests if not one.future.done()]:
+        while requests := requests if resume else [one for one in requests if not one.receiver.done()]:
+            send, resume = resume or partial(self._send, requests, mode), None
             try:
-                results = await self._send(requests, mode, max(1, int((deadline - loop.time()) * 1_000)))
+                results = await send(max(1, int((deadline - loop.time()) * 1_000)))
             except KVError as error:
                 if len(requests) > 1 and error.definite and type(error) in _CAUSED_BY_ONE:
                     half = len(requests) // 2
@@ -198,21 +277,35 @@ class Batcher:
 
     async def _send(self, requests: list[_Request], mode: _Mode, timeout_ms: int) -> list[Result]:
         call, operations = requests[0].call, [one.operation for one in requests]
-        if mode is _Mode.LINEARIZABLE:
+        if mode is _LINEARIZABLE:
             return (await call.service.query(call.keyspace, operations, timeout_ms=timeout_ms))[0]
-        if mode is _Mode.SERIALIZABLE:
+        if mode is _SERIALIZABLE:
             return await _read_serializable(call, operations, timeout_ms)
-        low = self._next_seq  # lets the shard drop the results of the session's previous call
-        self._next_seq += len(operations)
-        for seq, operation in enumerate(operations, low):
-            operation.seq = seq
-        session = self._sessions.pop() if self._sessions else os.urandom(SESSION_BYTES)
+        session, low = self._take_session(operations)
         try:
             return await call.service.execute(
                 call.keyspace, operations, timeout_ms=timeout_ms, session=session, low=low, request=_SESSION_REQUEST
             )
         finally:
             self._sessions.append(session)
+
+    def _take_session(self, operations: list[Mutation]) -> tuple[bytes, int]:
+        """Number the operations. The first number lets the shard drop the results of the session's previous call."""
+        low = self._next_seq
+        self._next_seq += len(operations)
+        for seq, operation in enumerate(operations, low):
+            operation.seq = seq
+        return self._sessions.pop() if self._sessions else os.urandom(SESSION_BYTES), low
+
+
+async def _raise(error: Exception, _timeout_ms: int) -> list[Result]:
+    raise error
+
+
+def _fail_all(batch: _Batch, error: Exception) -> None:
+    """After a bug, which each request's transport reports."""
+    for request in batch.requests:
+        request.fail(error)
 
 
 async def _read_serializable(call: Call, operations: list[ReadOperation], timeout_ms: int) -> list[Result]:
@@ -231,7 +324,12 @@ def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool
     left = 0
     for request, result in zip(requests, results, strict=True):
         if type(result) is not Failure:
-            request.succeed(result)
+            receiver, finish = request.receiver, request.finish
+            if not receiver.done():
+                try:
+                    receiver.set_result(result if finish is None else finish(request.call, result))
+                except RpcError as error:
+                    receiver.set_exception(error)
         elif not result.definite:
             request.fail(rpc_error(Timeout(result.message)))
         elif may_retry and type(error_of_failure(result)) in _TEMPORARY:

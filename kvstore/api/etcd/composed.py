@@ -11,6 +11,8 @@ from typing import NamedTuple
 from kvstore.api.etcd.rpc import Message
 
 _LENGTH_DELIMITED = 2
+_ONE_BYTE = [bytes((number,)) for number in range(0x80)]
+_CONTINUED = [bytes((number | 0x80,)) for number in range(0x80)]
 
 
 class Composed(NamedTuple):
@@ -53,8 +55,9 @@ def field_tag(kind: Message, field: str) -> bytes:
 
 
 def varint(number: int) -> bytes:
-    data = bytearray()
-    while number > 0x7F:
-        data.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes((*data, number))
+    """Of a number that is not negative."""
+    if number < 0x80:
+        return _ONE_BYTE[number]
+    if number < 0x4000:
+        return _CONTINUED[number & 0x7F] + _ONE_BYTE[number >> 7]
+    return _CONTINUED[number & 0x7F] + _CONTINUED[number >> 7 & 0x7F] + varint(number >> 14)

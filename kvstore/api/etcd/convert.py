@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.composed import varint
 from kvstore.api.etcd.rpc import Message
 from kvstore.operations.etcd import KeyValue
 
@@ -27,6 +28,15 @@ def key_value(item: KeyValue) -> Message:
         version=item.version,
         lease=item.lease,
     )
+
+
+def encode_key_value(item: KeyValue) -> bytes:
+    """The serialized KeyValue of a key that exists, so that only its value and lease can be empty."""
+    key, value = item.key, item.value
+    numbers = varint(item.create_revision), varint(item.mod_revision), varint(item.version)
+    head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (varint(len(key)), key, *numbers)
+    data = b"%b\x2a%b%b" % (head, varint(len(value)), value) if value else head
+    return data + b"\x30" + varint(item.lease % (1 << 64)) if item.lease else data
 
 
 def add_key_values(field: Message, items: Iterable[KeyValue]) -> None:

@@ -34,6 +34,7 @@ class Keyspace:
         self._availability = availability
         self._cluster_id = cluster_id
         self._member_id = member_id
+        self.origin: bytes = self.header(0).SerializeToString()
 
     def header(self, revision: int) -> Message:
         return pb.ResponseHeader(

@@ -55,6 +55,7 @@ class Endpoint:
         self.maintenance = Maintenance(directory, availability, self.alarms, client_urls)
         self._service = service
         self._authenticator = authenticator
+        self._names = availability.keyspaces
         self._auth = Auth(authenticator, directory, keyspace, fixed=fixed)
         methods = (
             *data_methods,
@@ -89,6 +90,7 @@ class Endpoint:
             counts.finish(errors.NO_LEADER.status.name, None)
             raise errors.NO_LEADER()
         service = self._service.acting_for(caller)
+        identified = caller.proof is not None or not self._authenticator.enabled
         return Call(
             service,
             caller,
@@ -99,7 +101,22 @@ class Endpoint:
             require_leader,
             keyspace.traffic,
             counts,
+            keyspace.origin,
+            (self._authenticator.policy.current, keyspace.number) if identified else None,
         )
+
+    def repeat(self, call: Call) -> bool:
+        """Count another call of a `direct` method with the same connection and metadata, if it may share the context.
+
+        Invariant: this grants nothing. The service checks the caller's proof for every batch of operations.
+        """
+        if call.admitted is None or (call.require_leader and not call.has_leader()):
+            return False
+        policy, number = call.admitted
+        if policy is not self._authenticator.policy.current or number != self._names.numbers().get(call.keyspace):
+            return False
+        call.counts.started += 1
+        return True
 
     async def scrape(
         self, exporter: Exporter, name: str, headers: Mapping[str, str], transport: asyncio.BaseTransport | None

@@ -5,6 +5,7 @@ Invariant: once a transaction has written, its only possible error is the one fo
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -17,9 +18,9 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.convert import add_key_values, key_value
 from kvstore.api.etcd.ranges import RESTARTS_MAX, Budget, Listed, RangeReader
-from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Stream
+from kvstore.api.etcd.rpc import Call, Direct, Message, Method, RpcError, Stream
+from kvstore.api.etcd.single_keys import SingleKeys
 from kvstore.base.long_work import Slices
-from kvstore.operations import Put
 from kvstore.operations.etcd import (
     Changed,
     CompactTo,
@@ -27,7 +28,6 @@ from kvstore.operations.etcd import (
     NestedDone,
     NestedTxn,
     Range,
-    Ranged,
     Remove,
     Update,
     steps_of,
@@ -37,13 +37,14 @@ _KEYS_FIELD = {"response_range": "kvs", "response_delete_range": "prev_kvs", "re
 
 
 def methods(batcher: Batcher) -> list[Method]:
-    service = _KvService(batcher)
+    single = SingleKeys(batcher)
+    service = _KvService(batcher, single)
     return [
-        Method("/etcdserverpb.KV/Range", ("kv/range",), pb.RangeRequest, service.range),
+        Method("/etcdserverpb.KV/Range", ("kv/range",), pb.RangeRequest, service.range, direct=single.range),
         Method("/etcdserverpb.KV/RangeStream", (), pb.RangeRequest, streaming=service.range_stream),
-        Method("/etcdserverpb.KV/Put", ("kv/put",), pb.PutRequest, service.put),
+        Method("/etcdserverpb.KV/Put", ("kv/put",), pb.PutRequest, service.put, direct=single.put),
         Method("/etcdserverpb.KV/DeleteRange", ("kv/deleterange",), pb.DeleteRangeRequest, service.delete_range),
-        Method("/etcdserverpb.KV/Txn", ("kv/txn",), pb.TxnRequest, service.txn),
+        Method("/etcdserverpb.KV/Txn", ("kv/txn",), pb.TxnRequest, service.txn, direct=single.txn),
         Method("/etcdserverpb.KV/Compact", ("kv/compaction",), pb.CompactionRequest, service.compact),
     ]
 
@@ -63,15 +64,14 @@ class _Executed(NamedTuple):
 
 
 class _KvService:
-    def __init__(self, batcher: Batcher) -> None:
+    def __init__(self, batcher: Batcher, single: SingleKeys) -> None:
         self._batcher = batcher
+        self._single = single
         self._ranges = RangeReader(batcher)
 
     def range(self, call: Call, request: Message) -> Awaitable[Message]:
-        operation = kv_requests.to_range(request)
-        if request.range_end or operation.revision or request.sort_target:
-            return self._range_in_parts(call, request, operation)
-        return self._batcher.read(call, operation, _get_response, serializable=request.serializable, one_key=True)
+        future = _started(self._single.range, call, request)
+        return future or self._range_in_parts(call, request, kv_requests.to_range(request))
 
     async def _range_in_parts(self, call: Call, request: Message, operation: Range) -> Message:
         async with self._ranges.budget(call, serializable=request.serializable) as budget:
@@ -106,15 +106,13 @@ class _KvService:
         )
 
     def put(self, call: Call, request: Message) -> Awaitable[Message]:
-        update = kv_requests.to_update(request)
-        kv_requests.check_size(request)
-        if update.value is not None and update.lease == 0 and not update.previous:
-            return self._batcher.write(call, Put(0, update.key, update.value), _put_response)
-        return self._batcher.write(call, NestedTxn(0, [], [update]), _update_response)
+        future = _started(self._single.put, call, request)
+        assert future is not None
+        return future
 
     def delete_range(self, call: Call, request: Message) -> Awaitable[Message]:
         remove = kv_requests.to_remove(request)
-        kv_requests.check_size(request)
+        kv_requests.check_size(request.ByteSize())
         if remove.previous and request.range_end:
             return self._delete_and_list(call, remove)
         call = deletes.patient(call) if request.range_end else call
@@ -134,11 +132,14 @@ class _KvService:
         revision = await self._batcher.write(call, CompactTo(0, request.revision))
         return pb.CompactionResponse(header=call.header(revision))
 
-    async def txn(self, call: Call, request: Message) -> Message:
+    def txn(self, call: Call, request: Message) -> Awaitable[Message]:
+        return _started(self._single.txn, call, request) or self._any_txn(call, request)
+
+    async def _any_txn(self, call: Call, request: Message) -> Message:
         txn = kv_requests.to_txn(request)
         kinds = set(map(type, steps_of(txn)))
         if Update in kinds or Remove in kinds:
-            kv_requests.check_size(request)
+            kv_requests.check_size(request.ByteSize())
             if Remove in kinds and deletes.ranges_deleted(txn):
                 done, previous = await deletes.write(self._batcher, self._ranges, call, txn)
                 return await self._txn_response(call, request, txn, done, previous=previous)
@@ -219,6 +220,11 @@ class _KvService:
                 keys.extend(listed.kvs)
 
 
+def _started(direct: Direct, call: Call, request: Message) -> asyncio.Future[Message] | None:
+    future = asyncio.get_running_loop().create_future()
+    return future if direct(call, request, request.ByteSize(), future) else None
+
+
 def _executed(request: Message, txn: NestedTxn, done: NestedDone, response: Message) -> Iterator[_Executed]:
     """Give the response the structure of the branches that ran, and yield their operations in order."""
     response.succeeded = done.succeeded
@@ -276,28 +282,6 @@ def _compose(response: Message, steps: Iterator[_Executed]) -> Composed:
 def _fill_put(response: Message, changed: Changed) -> None:
     if changed.previous:
         response.prev_kv.CopyFrom(key_value(changed.previous[0]))
-
-
-def _get_response(call: Call, ranged: Ranged) -> Message:
-    assert ranged.cursor is None, "the current record of one key is read in one step"
-    response = pb.RangeResponse()  # keyword arguments are slower
-    response.header.CopyFrom(call.header(ranged.revision))
-    response.count = ranged.count
-    add_key_values(response.kvs, ranged.items)
-    return response
-
-
-def _put_response(call: Call, revision: int) -> Message:
-    response = pb.PutResponse()
-    response.header.CopyFrom(call.header(revision))
-    return response
-
-
-def _update_response(call: Call, done: NestedDone) -> Message:
-    assert isinstance(done.results[0], Changed)
-    response = pb.PutResponse(header=call.header(done.revision))
-    _fill_put(response, done.results[0])
-    return response
 
 
 def _remove_response(call: Call, done: NestedDone) -> Message:

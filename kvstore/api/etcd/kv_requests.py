@@ -17,6 +17,7 @@ from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, Sort
 WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its log entry
 BRANCH_OPERATIONS_MAX = 128
 TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths
+SHORT_COMPARISONS_MAX = 4
 
 _CompareTarget = Literal["version", "create_revision", "mod_revision", "value", "lease"]
 
@@ -28,17 +29,17 @@ _OPERATORS: tuple[Literal["==", ">", "<", "!="], ...] = ("==", ">", "<", "!=")
 Step = Range | Update | Remove | NestedTxn
 
 
-def check_size(request: Message) -> None:
-    if request.ByteSize() > WRITE_BYTES_MAX:
+def check_size(size: int) -> None:
+    if size > WRITE_BYTES_MAX:
         raise errors.TOO_LARGE()
 
 
 def to_range(request: Message) -> Range:
     if not (key := request.key):
         raise errors.EMPTY_KEY()
-    operation = Range(0, *key_range(key, request.range_end))
     if len(request.ListFields()) == 1:  # a plain get
-        return operation
+        return Range(0, key, key + b"\0")
+    operation = Range(0, *key_range(key, request.range_end))
     order, target = request.sort_order, request.sort_target
     if not (0 <= order <= pb.RangeRequest.DESCEND and 0 <= target < len(SORT_TARGETS)):
         raise errors.INVALID_SORT()
@@ -93,6 +94,38 @@ def to_txn(request: Message) -> NestedTxn:
     return txn
 
 
+def to_short_txn(request: Message) -> NestedTxn | None:
+    """The result of `to_txn` if the transaction names only single keys at the current revision, writes one of them if
+    its few comparisons hold, and otherwise has at most one operation."""
+    compare, success, failure = request.compare, request.success, request.failure
+    comparisons, alternatives = len(compare), len(failure)
+    if comparisons > SHORT_COMPARISONS_MAX or len(success) != 1 or alternatives > 1:
+        return None
+    conditions = []
+    for at in range(comparisons):  # iterating over a repeated field ends with a slow IndexError
+        conditions.append(condition := _to_condition(compare[at]))
+        if type(condition) is not Compare:
+            return None
+    if (then := _single_key_step(success[0])) is None or type(then) is Range:
+        return None
+    if not alternatives:
+        return NestedTxn(0, conditions, [then])
+    otherwise = _single_key_step(failure[0])
+    return None if otherwise is None else NestedTxn(0, conditions, [then], [otherwise])
+
+
+def _single_key_step(request: Message) -> Step | None:
+    kind = request.WhichOneof("request")
+    if kind == "request_put":
+        return to_update(request.request_put)
+    if kind == "request_range":
+        read = to_range(asked := request.request_range)
+        return None if read.revision or asked.range_end or asked.sort_target else read
+    if kind == "request_delete_range" and not request.request_delete_range.range_end:
+        return to_remove(request.request_delete_range)
+    return None
+
+
 class _TxnTranslator:
     def __init__(self) -> None:
         self._steps = 0
@@ -124,14 +157,15 @@ class _TxnTranslator:
 
 
 def _to_condition(compare: Message) -> Compare:
-    if not compare.key:
+    key, number, result = compare.key, compare.target, compare.result
+    if not key:
         raise errors.EMPTY_KEY()
-    if not (0 <= compare.target < len(_COMPARE_TARGETS) and 0 <= compare.result < len(_OPERATORS)):
+    if not (0 <= number < len(_COMPARE_TARGETS) and 0 <= result < len(_OPERATORS)):
         raise RpcError(Status.INVALID_ARGUMENT, "kvstore: unknown comparison target or result")
-    target, operator = _COMPARE_TARGETS[compare.target], _OPERATORS[compare.result]
+    target, operator = _COMPARE_TARGETS[number], _OPERATORS[result]
     if not compare.range_end:
-        return Compare(compare.key, target, operator, getattr(compare, target))
-    start, end = key_range(compare.key, compare.range_end)
+        return Compare(key, target, operator, getattr(compare, target))
+    start, end = key_range(key, compare.range_end)
     return CompareRange(start, target, operator, getattr(compare, target), end)
 
 

@@ -55,6 +55,8 @@ class Call:
     require_leader: bool = False
     traffic: Traffic = field(default_factory=Traffic)  # the keyspace's
     counts: MethodCounts = field(default_factory=MethodCounts)  # the method's; the transport calls `finish`
+    origin: bytes = b""  # a serialized ResponseHeader without its revision
+    admitted: tuple[object, int] | None = None  # the policy and keyspace number, for `Endpoint.repeat`
 
     def slices(self) -> Slices:
         """Paces long work in the keyspace's turn."""
@@ -80,11 +82,26 @@ class Stream(Protocol):
         """Wait until `has_room`."""
 
 
+class Receiver(Protocol):
+    """Takes the outcome of a unary RPC. A future is one, and so is a gRPC stream."""
+
+    def done(self) -> bool: ...
+
+    def set_result(self, result: Any, /) -> None: ...
+
+    def set_exception(self, error: BaseException, /) -> None: ...
+
+
+Direct = Callable[[Call, Message, int, Receiver], bool]
+"""Starts an RPC, given the request's size, or returns False and does nothing. It keeps no reference to the request, and
+does a bounded amount of work, so a small request needs no counting of fields. Raises RpcError."""
+
+
 @dataclass(frozen=True, slots=True)
 class Method:
     """An RPC. Its handler raises RpcError or KVError, and is cancelled when the client goes away.
 
-    A unary handler may return a future, which saves a task.
+    A unary handler may return a future, which saves a task. It serves every request, including those of `direct`.
     """
 
     path: str  # as in "/etcdserverpb.KV/Put"
@@ -93,3 +110,4 @@ class Method:
     unary: Callable[[Call, Message], Awaitable[Message]] | None = None
     streaming: Callable[[Call, Stream], Awaitable[None]] | None = None
     public: bool = False  # needs no credentials
+    direct: Direct | None = None

@@ -1,4 +1,4 @@
-"""Runs RPCs on HTTP/2 streams. A unary call needs no timer, and no task if its handler returns a future.
+"""Runs RPCs on HTTP/2 streams. A unary call needs no timer, and no task if it is direct or returns a future.
 
 Invariant: a handler is cancelled when its stream closes or its deadline passes.
 Invariant: a streaming call returns flow-control credit only while its handler waits for a message.
@@ -31,6 +31,8 @@ RENEWALS_PER_TURN = 512  # of a keep-alive stream, whose messages are cheap and 
 _RENEWAL_BYTES = 32
 _COVERED_BYTES = 1 * KIB  # of a request, by the charge for its stream
 _LARGE_BYTES = 32 * KIB  # half of the initial flow-control window
+_UNKNOWN = None, "unknown"
+_NO_CALL: tuple[None, Any] = None, None
 _DEADLINE = errors.EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 _TRUNCATED = errors.EtcdError(Status.INTERNAL, "grpc: the request ended before a complete message")
 _NOT_UNARY = errors.EtcdError(Status.INTERNAL, "grpc: this method takes exactly one message")
@@ -58,7 +60,7 @@ class GrpcServer:
 
     def accept(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, bytes]) -> Exchange:
         path = headers.get(b":path", b"")
-        method, name = self._methods.get(path, (None, "unknown"))
+        method, name = self._methods.get(path, _UNKNOWN)
         call = None
         try:
             if method is None or headers[b":method"] != b"POST":
@@ -67,9 +69,16 @@ class GrpcServer:
             seconds = None if timeout is None else wire.timeout_seconds(timeout)
             if seconds == 0:
                 raise _DEADLINE()
-            token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode(errors="replace")
+            token = headers.get(b"token") or headers.get(b"authorization", b"")
             require_leader = headers.get(b"hasleader") == b"true"
-            call = self._endpoint.call(method, token, connection.transport, require_leader=require_leader)
+            known, last = connection.calls.get(path, _NO_CALL)
+            if known == token and last.require_leader is require_leader and self._endpoint.repeat(last):
+                call = last
+            else:
+                text = token.decode(errors="replace")
+                call = self._endpoint.call(method, text, connection.transport, require_leader=require_leader)
+                if method.direct is not None:
+                    connection.calls[path] = token, call
             if connection.is_full():
                 raise _shed(call)
         except Exception as error:
@@ -104,6 +113,8 @@ class GrpcServer:
 
 
 class _Rpc(Exchange):
+    """Implements rpc.Receiver."""
+
     server: GrpcServer
     method: Method
     name: str
@@ -125,18 +136,26 @@ class _Rpc(Exchange):
         if work.cancelled():
             self._fail(errors.TIMED_OUT())  # the outcome is unknown
         elif (error := work.exception()) is not None:
-            self._fail(self.server.translate(error))
-            error.__traceback__ = None  # its frames hold the request, and may be in a reference cycle
+            self.set_exception(error)
         elif not self.finished:
-            result = work.result()
-            if type(result) is Composed:
-                self._send_pieces(wire.encode_pieces(result.pieces()))
-            elif len(data := b"" if result is None else wire.encode(result)) > STREAM_BYTES:
-                self._send_pieces([data])
-            else:
-                self.call.counts.sent_bytes += len(data)
-                self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
-                self._conclude("OK")
+            self.set_result(work.result())
+
+    def done(self) -> bool:
+        return self.finished
+
+    def set_result(self, result: Message) -> None:
+        if type(result) is Composed:
+            self._send_pieces(wire.encode_pieces(result.pieces()))
+        elif len(data := b"" if result is None else wire.encode(result)) > STREAM_BYTES:
+            self._send_pieces([data])
+        else:
+            self.call.counts.sent_bytes += len(data)
+            self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
+            self._conclude("OK")
+
+    def set_exception(self, error: BaseException) -> None:
+        self._fail(self.server.translate(error))
+        error.__traceback__ = None  # its frames hold the request, and may be in a reference cycle
 
     def _send_pieces(self, pieces: list[bytes]) -> None:
         if (size := sum(map(len, pieces))) > STREAM_BYTES and self.connection.is_full():
@@ -198,7 +217,13 @@ class _Unary(_Rpc):
             elif not (frame := self._collect(data)):
                 return
             self.incomplete, self._started = False, perf_counter()
-            if (decoded := wire.decode_cheap(self.method.request, frame, self.encoding)) is None:
+            method = self.method
+            if method.direct is not None and (request := wire.decode_small(method.request, frame)) is not None:
+                if (size := len(frame) - wire.PREFIX_BYTES) > _COVERED_BYTES:
+                    self._charge(size)
+                if method.direct(self.call, request, size, self):
+                    return
+            if (decoded := wire.decode_cheap(method.request, frame, self.encoding)) is None:
                 self._charge(len(frame))
                 self._run(self._handle_costly(frame))
             else:

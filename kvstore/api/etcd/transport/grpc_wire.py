@@ -55,6 +55,16 @@ def frame_size(data: bytes | bytearray) -> int:
     return PREFIX_BYTES + size
 
 
+def decode_small(kind: Message, frame: bytes) -> Message | None:
+    """The message of a small and well-formed frame, without counting its fields. Do not keep it: it may be large."""
+    if frame[0] or len(frame) > STEP_BYTES:
+        return None
+    try:
+        return kind.FromString(frame[PREFIX_BYTES:])
+    except (DecodeError, UnicodeDecodeError):
+        return None
+
+
 def decode_cheap(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message, int] | None:
     """The result of `decode`, or None if that takes more than one step."""
     size = len(frame) - PREFIX_BYTES

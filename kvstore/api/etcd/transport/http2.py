@@ -14,13 +14,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from math import inf
 from typing import Protocol, cast
 
 import ngh2
 from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, StreamClosed
 
-from kvstore.api.etcd.rpc import RpcError, Status
+from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.authority import PREFACE, AuthorityFilter
 from kvstore.api.http.connection_slots import SlotHolder
@@ -49,6 +50,7 @@ EVENTS_PER_TURN = 1_024
 
 _FRAME_HEAD_BYTES = 9
 _FIELD_BYTES = 32  # what each header counts, apart from its name and value (RFC 9113, section 6.5.2)
+_UNRECORDED_BYTES = 16 * KIB  # a small request is added to the node's total only with the next output
 _READ_BYTES = 16 * KIB  # bounds what compressed headers can expand to in one step
 _WRITE_BYTES = 256 * KIB
 _OVERTAKING_BYTES = 32 * KIB  # written out of turn, for control frames and the small responses of other streams
@@ -99,8 +101,9 @@ class Http2Pool:
     def __init__(self, metrics: Metrics, release: Callable[[SlotHolder], None]) -> None:
         self.metrics = metrics
         self.release = release
-        self.connections: dict[Http2Connection, int] = {}
+        self.connections: dict[Http2Connection, None] = {}
         self.bytes = 0
+        self._due: list[Http2Connection] = []  # to be flushed
         self.warnings = QuietLog(logger)
         metrics.add_gauge("kvstore_etcd_open", self._counts)
         metrics.add_gauge("kvstore_etcd_buffer_bytes", lambda: {"": self.bytes})
@@ -122,13 +125,27 @@ class Http2Pool:
         while self.connections:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
 
+    def flush_soon(self, connection: Http2Connection) -> None:
+        if not self._due:
+            connection.loop.call_soon(self._flush)
+        self._due.append(connection)
+
+    def _flush(self) -> None:
+        """A write may wake a process that displaces this one from the CPU's caches, so the writes stay together."""
+        due, self._due = self._due, []
+        for connection, data in [(one, one.begin_flush()) for one in due]:
+            if data:
+                connection.transport.write(data)
+        for connection in due:
+            connection.end_flush()
+
     def record(self, connection: Http2Connection, total: int) -> None:
-        self.bytes += total - self.connections[connection]
-        self.connections[connection] = total
+        self.bytes += total - connection.recorded
+        connection.recorded = total
 
     def enforce(self) -> None:
         while self.bytes > NODE_BYTES_MAX:
-            max(self.connections, key=self.connections.__getitem__).disconnect("the node's buffers are full")
+            max(self.connections, key=lambda one: one.recorded).disconnect("the node's buffers are full")
 
 
 class Exchange:
@@ -181,8 +198,10 @@ class Http2Connection(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.exchanges: dict[int, Exchange] = {}
         self.held = 0  # by the exchanges
+        self.recorded = 0  # what the pool has charged
         self.slot = slot
         self.turns: Turns | None = None  # of the latest gRPC call
+        self.calls: dict[bytes, tuple[bytes, Call]] = {}  # by direct method: the token and context of its latest call
         self.decoding = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
         self._unsent = 0
@@ -209,7 +228,7 @@ class Http2Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._pool.connections[self] = 0
+        self._pool.connections[self] = None
         self._peer = transport.get_extra_info("peername")
         self._check_timer = self.loop.call_later(CHECK_SECONDS, self._check)
         self._h2.initiate_connection(_SETTINGS)
@@ -228,7 +247,8 @@ class Http2Connection(asyncio.Protocol):
         if self._closed:
             return
         data, self._input = self._input + data, b""
-        self._flush_soon()
+        if len(data) > _READ_BYTES or self.held > _UNRECORDED_BYTES or self.recorded or not self._reading:
+            self._flush_soon()
         try:
             for start in range(0, len(data), _READ_BYTES):
                 if self._events >= EVENTS_PER_TURN or self._stalled is not None:
@@ -236,6 +256,7 @@ class Http2Connection(asyncio.Protocol):
                     if self._reading:
                         self._reading = False
                         self.transport.pause_reading()
+                    self._flush_soon()
                     return
                 piece = data[start : start + _READ_BYTES]
                 self._h2.receive_data(self._authority.feed(piece) if self._authority.active else piece)
@@ -243,6 +264,8 @@ class Http2Connection(asyncio.Protocol):
                 self._dispatch()
                 if self._closed:
                     return
+            if self._h2.want_write:
+                self._flush_soon()
         except NGH2Error as error:
             self._fail(error)
 
@@ -270,7 +293,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _begin(self, stream_id: int, headers: Headers) -> None:
         self._used, self._last_stream = True, stream_id
-        size = sum([len(name) + len(value) + _FIELD_BYTES for name, value in headers])
+        size = len(b"".join(chain(*headers))) + _FIELD_BYTES * len(headers)
         if size <= HEADER_BYTES_MAX:
             self._accept(self, stream_id, dict(headers))
             return
@@ -296,7 +319,8 @@ class Http2Connection(asyncio.Protocol):
                 self._h2.acknowledge_received_data(size, exchange.id)
             except NGH2Error:
                 return
-            self._flush_soon()
+            if self._h2.want_write:
+                self._flush_soon()
 
     def request_window(self, exchange: Exchange) -> None:
         """Let the client send the rest of a large request, once fewer than UPLOADS_MAX others are open."""
@@ -392,36 +416,46 @@ class Http2Connection(asyncio.Protocol):
     def _flush_soon(self) -> None:
         if not self._flush_due:
             self._flush_due = True
-            self.loop.call_soon(self._flush)
+            self._pool.flush_soon(self)
 
-    def _flush(self) -> None:
+    def begin_flush(self) -> bytes:
+        """What to write now. `end_flush` follows."""
         self._flush_due = False
-        if self._writer is not None:
-            self._write(_OVERTAKING_BYTES)
-        elif self._write(_WRITE_BYTES):
+        size = _WRITE_BYTES if self._writer is None else _OVERTAKING_BYTES
+        data = self._output(size)
+        if len(data) >= size and self._writer is None:
             self._writer = self.loop.create_task(self._write_backlog())
+        return data
+
+    def end_flush(self) -> None:
         if self._closed or self.transport.is_closing():
             return
+        self._dispatch()
         self._events = 0
         self._unsent = self._h2.queued_body_size()
         if self._stalled is None and (self._blocked or self._unread or not self._reading):
             self._resume()
         if not self._closed:
-            buffered = len(self._input) + self.transport.get_write_buffer_size()
-            self._pool.record(self, self.held + self._unsent + buffered)
-            self._pool.enforce()
+            total = self.held + self._unsent + len(self._input) + self.transport.get_write_buffer_size()
+            if total != self.recorded:
+                self._pool.record(self, total)
+                self._pool.enforce()
+
+    def _output(self, size: int) -> bytes:
+        """About this many bytes, which the caller must write before any others."""
+        if self._closed or self._stalled is not None or self.transport.is_closing():
+            return b""
+        try:
+            return self._whole_frames(size)
+        except NGH2Error as error:
+            self._fail(error)
+            return b""
 
     def _write(self, size: int) -> bool:
         """Write about this many bytes. Return whether more may be ready."""
-        if self._closed or self.transport.is_closing():
-            return False
-        data = b""
-        try:
-            if self._stalled is None and (data := self._whole_frames(size)):
-                self.transport.write(data)
+        if data := self._output(size):
+            self.transport.write(data)
             self._dispatch()
-        except NGH2Error as error:
-            self._fail(error)
         return len(data) >= size and not self._closed
 
     def _whole_frames(self, size: int) -> bytes:

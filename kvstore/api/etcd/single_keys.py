@@ -1,0 +1,100 @@
+"""Serves the commonest requests without a task or a protobuf response: a get, a put, and Kubernetes's transactions.
+
+Each method is a `rpc.Direct`. Its responses equal those that kv.py builds for the same results.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvstore.api.etcd import kv_requests
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.composed import varint
+from kvstore.api.etcd.convert import encode_key_value
+from kvstore.api.etcd.rpc import Call, Message, Receiver
+from kvstore.operations import Put
+from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Ranged, Remove, Update
+
+
+class SingleKeys:
+    def __init__(self, batcher: Batcher) -> None:
+        self._batcher = batcher
+
+    def range(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
+        if request.range_end or request.revision > 0 or request.sort_target:
+            return False
+        self._batcher.get(call, kv_requests.to_range(request), _get_response, receiver, request.serializable)
+        return True
+
+    def put(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
+        update = kv_requests.to_update(request)
+        kv_requests.check_size(size)
+        if update.value is not None and update.lease == 0 and not update.previous:
+            self._batcher.change(call, Put(0, update.key, update.value), _put_response, receiver, size, 1)
+        else:
+            self._batcher.change(call, NestedTxn(0, [], [update]), _update_response, receiver, size, 1)
+        return True
+
+    def txn(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
+        if (txn := kv_requests.to_short_txn(request)) is None:
+            return False
+        kv_requests.check_size(size)
+        self._batcher.change(call, txn, partial(_txn_response, txn), receiver, size, len(txn.conditions) + 1)
+        return True
+
+
+def _header(call: Call, revision: int) -> bytes:
+    """Field 1 of every response. It is shorter than 128 bytes."""
+    header = call.origin + b"\x18" + varint(revision) if revision else call.origin
+    return b"\x0a%c%b" % (len(header), header)
+
+
+def _range_fields(ranged: Ranged) -> bytes:
+    """Of a RangeResponse for one key."""
+    assert ranged.cursor is None, "the current record of one key is read in one step"
+    if not ranged.items:
+        return b"\x20\x01" if ranged.count else b""
+    item = encode_key_value(ranged.items[0])
+    return b"\x12%b%b\x20\x01" % (varint(len(item)), item)
+
+
+def _previous(tag: bytes, changed: Changed) -> bytes:
+    if not changed.previous:
+        return b""
+    item = encode_key_value(changed.previous[0])
+    return tag + varint(len(item)) + item
+
+
+def _get_response(call: Call, ranged: Ranged) -> bytes:
+    return _header(call, ranged.revision) + _range_fields(ranged)
+
+
+def _put_response(call: Call, revision: int) -> bytes:
+    return _header(call, revision)
+
+
+def _update_response(call: Call, done: NestedDone) -> bytes:
+    assert type(done.results[0]) is Changed
+    return _header(call, done.revision) + _previous(b"\x12", done.results[0])
+
+
+def _txn_response(txn: NestedTxn, call: Call, done: NestedDone) -> bytes:
+    """As in etcd, the operation's own header holds only the revision."""
+    revision = b"\x18" + varint(done.revision) if done.revision else b""
+    header = call.origin + revision
+    head = b"\x0a%c%b%b" % (len(header), header, b"\x10\x01" if done.succeeded else b"")
+    if not done.results:
+        return head
+    result, kind = done.results[0], type((txn.then if done.succeeded else txn.otherwise)[0])
+    call.traffic.txn_steps[kind] += 1
+    if type(result) is Ranged:
+        tag, fields = b"\x0a", _range_fields(result)
+    elif kind is Update:
+        assert type(result) is Changed
+        tag, fields = b"\x12", _previous(b"\x12", result)
+    else:
+        assert kind is Remove and type(result) is Changed
+        tag, fields = b"\x1a", (b"\x10\x01" if result.count else b"") + _previous(b"\x1a", result)
+    length = varint(2 + len(revision) + len(fields))
+    operation = b"%b%b\x0a%c%b%b" % (tag, length, len(revision), revision, fields)
+    return head + b"\x1a" + varint(len(operation)) + operation
