@@ -82,7 +82,7 @@ def estimate(subject: Subject, scale: str) -> float:
 
 def run_subject(name: str, options: argparse.Namespace) -> None:
     subject = SUBJECTS[name]
-    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.folder) as folder:
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.folder, ignore_cleanup_errors=True) as folder:
         run = Run(options, Path(folder), etcd.version() if subject.uses_etcd else None)
         conditions = report.Conditions.now(run.folder, run.scale, run.etcd_version)
         with asyncio.Runner(loop_factory=subject.new_loop) as runner:
@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         began = time.monotonic()
         try:
             run_subject(name, options)
-        except Exception:
+        except (Exception, BaseExceptionGroup, asyncio.CancelledError, SystemExit):  # all but Ctrl-C
             traceback.print_exc()
             failed.append(name)
         outcome = "FAILED" if name in failed else "done"

@@ -1,6 +1,7 @@
 """The runner publishes only what it measured, and the manual shows exactly what was published."""
 
 import argparse
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -24,9 +25,10 @@ def test_the_page_states_the_quota_that_etcd_gets(tmp_path):
     assert f"--quota-backend-bytes={8 * 2**30}" in etcd.Etcd(tmp_path).command(0)
 
 
-def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("error", [RuntimeError("no leader"), asyncio.CancelledError(), SystemExit(1)], ids=repr)
+def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(error, tmp_path, monkeypatch, capsys):
     async def fails(run):
-        raise RuntimeError("no leader")
+        raise error
 
     async def succeeds(run):
         return [report.Table(["Load", "Puts/s"], [["Small", "12,345"]])]
