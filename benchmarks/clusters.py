@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+from urllib.parse import quote
 
 from benchmarks.etcd import Etcd
 from benchmarks.load import VALUE, Sample, closed_loop, key_of, native_call, scattered_keys
@@ -23,6 +24,9 @@ FAST_MOVES = {"receiving_max": 16, "sending_max": 16, "transfers_max": 64, "rest
 TIMEOUT_SECONDS = 90.0
 POLL_SECONDS = 0.2  # polling costs the nodes time that the measurement would be charged for
 META_SHARD = 1
+FLUSH_AT = 0.4  # of a round of writes, which leaves the flush time to end within it
+
+T = TypeVar("T")
 
 
 def importing(checkout: Path) -> dict[str, str]:
@@ -67,15 +71,20 @@ async def wait_for(condition: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(POLL_SECONDS)
 
 
-async def shards(cluster: ProcessCluster) -> list[dict[str, Any]]:
-    """Every data shard as its leader reports it. Empty unless all have a leader and exactly three voters."""
+async def _views(cluster: ProcessCluster) -> tuple[list[dict[str, Any]], bool]:
+    """The data shards that have a leader, as it reports them, and whether all shards have one."""
     names = running(cluster)
     views = await asyncio.gather(*(cluster.get(name, "/v1/shards") for name in names))
     rows = [(name, row) for name, view in zip(names, views, strict=True) for row in view or ()]
     led = {row["id"]: row for name, row in rows if row["leader"] == name}
-    data = [row for shard, row in led.items() if shard != META_SHARD]
+    return [row for shard, row in led.items() if shard != META_SHARD], led.keys() == {row["id"] for _, row in rows}
+
+
+async def shards(cluster: ProcessCluster) -> list[dict[str, Any]]:
+    """Every data shard as its leader reports it. Empty unless all have a leader and exactly three voters."""
+    data, all_led = await _views(cluster)
     settled = all(not row["joint"] and [one["role"] for one in row["replicas"]] == ["voter"] * 3 for row in data)
-    return data if settled and led.keys() == {row["id"] for _, row in rows} else []
+    return data if settled and all_led else []
 
 
 async def balanced(cluster: ProcessCluster) -> bool:
@@ -144,6 +153,37 @@ async def fill(
     async with cluster.client(timeout=TIMEOUT_SECONDS, **options) as kv:
         for first in range(0, keys, 1_000):
             await put_all(kv, [(key_of(number), value(number)) for number in range(first, min(first + 1_000, keys))])
+    await flush(cluster)  # instead of during the first round
+
+
+async def flush(cluster: ProcessCluster) -> None:
+    """Return once every node has flushed what it had applied. A node does that before it serves a backup."""
+    rows, _ = await _views(cluster)  # a node's own view includes replicas that were removed
+    chosen = {(one["node"], row["keyspace"]): row for row in rows for one in row["replicas"]}
+
+    async def back_up_one_key(name: str, row: dict[str, Any]) -> None:
+        start = quote(row["start"])
+        await cluster.ask(name, "GET", f"/v1/shards/{row['id']}/backup?start={start}&end={start}%00")
+
+    await asyncio.gather(*(back_up_one_key(name, row) for (name, _), row in chosen.items()))
+
+
+async def with_flush(cluster: ProcessCluster, seconds: float, writes: Awaitable[T]) -> T:
+    """Make a round of writes contain a flush, and leave none to the next round.
+
+    Nodes postpone a flush for longer than a round while writes continue, and start it once they stop. Left alone, a
+    round would escape its own flush and pay for that of the cluster measured before it.
+    """
+
+    async def flush_meanwhile() -> None:
+        await asyncio.sleep(FLUSH_AT * seconds)
+        await flush(cluster)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(flush_meanwhile())
+        result = await writes
+    await flush(cluster)
+    return result
 
 
 async def sample(
@@ -157,4 +197,6 @@ async def sample(
             pool.append(await stack.enter_async_context(cluster.client(timeout=TIMEOUT_SECONDS, **options)))
             await pool[-1].get(key_of(0))
         calls = [native_call(pool[number % clients], workload, keys) for number in range(callers)]
-        return await closed_loop(calls, run.seconds(writes=workload == "put"), pids(cluster))
+        seconds = run.seconds(writes=workload == "put")
+        load = closed_loop(calls, seconds, pids(cluster))
+        return await (with_flush(cluster, seconds, load) if workload == "put" else load)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 ROOT = Path(__file__).resolve().parents[1]
-WRITE_SECONDS = 5.0  # the default flush interval: a shorter round would leave out the cost of flushing
+WRITE_SECONDS = 5.0  # long enough to contain a flush
 READ_SECONDS = 1.25
 
 T = TypeVar("T")

@@ -35,7 +35,6 @@ async def measure(run: Run) -> list[Table]:
             await clusters.place_leaders(cluster, ["n1"])  # callers meet only if they share an event loop
             await second.call(asyncio.sleep, 0)  # starts the process
             await clusters.fill(cluster, keys, lambda _: os.urandom(KIB), keyspace="etcd")
-            await asyncio.sleep(run.size(3, 0))  # for the last flush
             async with connect(cluster.etcd_address("n1", "quiet")) as quiet:
                 await etcd.put(quiet, LONE_KEY)
                 beside = partial(_beside, partial(etcd.get, quiet, LONE_KEY), clusters.pids(cluster))

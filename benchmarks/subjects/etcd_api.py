@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from benchmarks import clusters, etcd, h2load
@@ -16,6 +16,7 @@ from benchmarks.load import Sample, key_of
 from benchmarks.report import BESIDE_ETCD, Table
 from benchmarks.run import Run
 from kvstore.api.etcd import messages as pb
+from kvstore.testing.process_cluster import ProcessCluster
 
 KEY, VALUE = b"object", random.Random(2).randbytes(2_500)
 PAGE_KEYS, LISTED_VALUE = 500, VALUE[:1_000]
@@ -36,12 +37,19 @@ async def measure(run: Run) -> list[Table]:
             stores["etcd"] = other.addresses, other.pids
         for addresses, _ in stores.values():
             await fill(addresses, keys)
+        await clusters.flush(cluster)
         times = await run.alternate({name: partial(_list, store[0], keys) for name, store in stores.items()})
         lists.add_beside_etcd(f"List {keys:,} keys in pages of {PAGE_KEYS}, s", times)
         for label, load in loads.items():
-            samples = await run.alternate({name: partial(load, *store) for name, store in stores.items()})
-            table.add_load(label, *samples.values())
+            sides = {name: partial(load, *store) for name, store in stores.items()}
+            if load.func is updates:
+                sides["kvstore"] = partial(_with_flush, cluster, writing, sides["kvstore"])
+            table.add_load(label, *(await run.alternate(sides)).values())
     return [table, lists]
+
+
+async def _with_flush(cluster: ProcessCluster, seconds: float, load: Callable[[], Awaitable[Sample]]) -> Sample:
+    return await clusters.with_flush(cluster, seconds, load())
 
 
 async def fill(addresses: Sequence[str], keys: int) -> None:

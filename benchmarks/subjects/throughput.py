@@ -95,7 +95,8 @@ async def regression(run: Run) -> list[Table]:
         job = json.dumps(
             [str(checkout), cluster.endpoints, clusters.pids(cluster), workload, callers, run.keys, seconds]
         )
-        output = await output_of(sys.executable, load.__file__, job, variables=clusters.importing(checkout))
+        running = output_of(sys.executable, load.__file__, job, variables=clusters.importing(checkout))
+        output = await (clusters.with_flush(cluster, seconds, running) if workload == "put" else running)
         return Sample(*json.loads(output))
 
     table = Table.of_loads("this checkout", run.options.against)

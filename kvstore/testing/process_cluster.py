@@ -192,12 +192,12 @@ class ProcessCluster:
             return None
 
     async def ask(self, through: str, method: str, path: str, body: Any = None) -> Any:
-        """Send a request to the node `through`, assert success and return the JSON response."""
+        """Send a request to the node `through`, assert success and return the response, decoded if it is JSON."""
         assert self._http is not None
         url = f"{self.url(through)}{path}"
         async with self._http.request(method, url, json=body, timeout=aiohttp.ClientTimeout(total=20)) as response:
             assert response.status < 300, await response.text()
-            return await response.json()
+            return await (response.json() if "json" in response.content_type else response.read())
 
     async def remove_member(self, through: str, name: str) -> None:
         """As `kvctl node remove`."""

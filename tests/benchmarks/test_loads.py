@@ -1,18 +1,22 @@
 """The load generators count only correct results."""
 
+import argparse
 import asyncio
 import contextlib
 import itertools
+import re
 
 import pytest
 
-from benchmarks import etcd
+from benchmarks import clusters, etcd
 from benchmarks.grpc_client import GrpcError, connect
 from benchmarks.load import closed_loop, key_of, native_call, scattered_keys
+from benchmarks.run import Run
 from benchmarks.subjects.transactions import handovers
 from benchmarks.subjects.watches import Arrivals
 from kvstore.api.etcd import messages as pb
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 
 
 async def test_loads_on_a_real_node():
@@ -31,6 +35,29 @@ async def test_loads_on_a_real_node():
                 await etcd.put(connection, b"")
             with pytest.raises(GrpcError, match="wrong value"):
                 await etcd.get(connection, b"missing")
+
+
+@pytest.mark.slow
+async def test_a_round_of_writes_contains_a_flush_and_leaves_none(tmp_path):
+    run = Run(argparse.Namespace(scale="smoke"), tmp_path, None)
+    async with clusters.kvstore(run, 1, flags=["--flush-interval-ms=600000"]) as cluster, cluster.client() as kv:
+
+        async def flushes():
+            metrics = await cluster.ask("n1", "GET", "/metrics")
+            return float(re.search(rb"^kvstore_state_flush_seconds_count (.*)", metrics, re.MULTILINE)[1])
+
+        async def flushed():
+            return await flushes() > before
+
+        async def writes():
+            await until(flushed)
+            during = await flushes()
+            await kv.put("key", "late")
+            return during
+
+        await kv.put("key", "early")
+        before = await flushes()
+        assert await clusters.with_flush(cluster, 0, writes()) < await flushes()
 
 
 def test_scattered_keys_visit_every_key():
