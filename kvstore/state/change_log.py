@@ -100,7 +100,10 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
         changes = self.changes
         if not changes or not self.complete:
             return []
-        if self.previous_bytes <= BLOCK_BYTES:
+        size = self.previous_bytes
+        if size > BLOCK_BYTES // 4:  # the new values may well be too large for one block, so count them before copying
+            size += sum([len(one.record.value) for one in changes if one.record is not None])
+        if size <= BLOCK_BYTES:
             data = self._encode(changes) if self.lifetimes else _encode(changes)
             if len(data) <= BLOCK_BYTES:
                 last = changes[-1].revision

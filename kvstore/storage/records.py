@@ -89,8 +89,8 @@ def entry_term(key: bytes, record: bytes | memoryview) -> int:
 
 
 def encode_data(key: bytes, record: Record) -> bytes:
-    body = _pack_data(record.mod_revision, record.create_revision, record.version) + record.value
-    return body + crc32(body, crc32(key)).to_bytes(CRC_BYTES, "little")
+    head, value = _pack_data(record.mod_revision, record.create_revision, record.version), record.value
+    return b"".join((head, value, _pack_crc(crc32(value, crc32(key + head)))))
 
 
 def decode_data(key: bytes, raw: bytes) -> Record:
