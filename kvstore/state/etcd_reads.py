@@ -8,14 +8,14 @@ Invariant: one Range takes about one slice.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, SCAN_BYTES_MAX
-from kvstore.operations import Failure, Result
+from kvstore.operations import Failure, Found, Result
 from kvstore.operations.etcd import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
 from kvstore.operations.etcd_selection import in_key_order, select
 from kvstore.operations.snapshots import ScanAt
@@ -35,6 +35,7 @@ PAGE_BYTES = 384 * KIB
 _LAST_PART_FACTOR = 2  # so that a page of 500, as Kubernetes reads them, is one part and needs no history
 COUNT_KEYS = 2_048  # further keys that it examines for its count
 _CHANGED_KEY_WORK = 4  # looking up a key that changed after the revision takes as long as examining this many
+_GET_STEP_KEYS = 8  # loaded before their size is known
 _RECORD_COST = 512  # of the frame's budget, besides the key and the value
 _COUNT_COST = 128
 _PAGE_COST = 256 * _RECORD_COST  # the least for a step that ends early, since it may have skipped many deleted keys
@@ -47,6 +48,11 @@ class Progress(Protocol):
 
     @property
     def data_bytes(self) -> int: ...
+
+
+def are_gets(operations: Sequence[object]) -> bool:
+    """Whether each reads one key at the current revision."""
+    return all([type(one) is Range and not one.revision and one.end == one.start + b"\0" for one in operations])
 
 
 class EtcdReader:
@@ -72,6 +78,18 @@ class EtcdReader:
         size, index = self._progress.data_bytes, self._progress.applied_index
         return Described(executor.revision, history.compacted_revision, size, history.size, index)
 
+    def read_keys(self, reads: Sequence[Range]) -> list[Result]:
+        """Serve reads that satisfy `are_gets`, through the store's cache."""
+        executor = self._executor
+        if executor.settings is None or not executor.settings.etcd:
+            return [WRONG_KEYSPACE] * len(reads)
+        prefix, revision = executor.prefix, executor.revision
+        results: list[Result] = []
+        while executor.budget > 0 and (step := reads[len(results) : len(results) + _GET_STEP_KEYS]):
+            for read, record in zip(step, executor.store.get_many([prefix + one.start for one in step]), strict=True):
+                results.append(self._one_key(read, record, revision) if executor.budget > 0 else ANSWERS_TOO_LARGE)
+        return results + [ANSWERS_TOO_LARGE] * (len(reads) - len(results))
+
     def _range(self, read: Range) -> Ranged | Failure:
         executor, start = self._executor, read.start
         current = executor.revision
@@ -80,8 +98,10 @@ class EtcdReader:
         if read.revision and (refused := unreadable(read.revision, current, self._history)):
             return refused
         revision = read.revision or current
-        if read.end == start + b"\0" and (ranged := self._one_key(read, revision)) is not None:
-            return ranged
+        if read.end == start + b"\0":
+            record = executor.store.get(executor.prefix + start)
+            if revision == current or (record is not None and record.mod_revision <= revision):
+                return self._one_key(read, record, current)
         if read.end and start >= read.end:
             return Ranged(current, [], 0)
         overlay = None
@@ -94,19 +114,16 @@ class EtcdReader:
             executor.budget -= _PAGE_COST
         return ranged
 
-    def _one_key(self, read: Range, revision: int) -> Ranged | None:
-        """The hot path. None if the key may have changed since the revision."""
+    def _one_key(self, read: Range, record: Found | None, current: int) -> Ranged:
+        if record is None:
+            return Ranged(current, [], 0)
         executor = self._executor
-        key = executor.prefix + read.start
-        record = executor.store.get(key)
-        if record is None or record.mod_revision > revision:
-            return Ranged(revision, [], 0) if revision == executor.revision else None
-        executor.budget -= len(key) + len(record.value)
-        lease = executor.lease_of(read.start)
+        executor.budget -= KEYSPACE_PREFIX_BYTES + len(read.start) + len(record.value)
+        lease = executor.lease_of(read.start) if executor.leases.has_keys else 0
         items = [KeyValue(read.start, record.value, record.mod_revision, record.create_revision, record.version, lease)]
         if read.keys_only or read.count_only or read.filters:
             items, _ = select(read, items)
-        return Ranged(executor.revision, items, 1)
+        return Ranged(current, items, 1)
 
     def _part(self, read: Range, overlay: Overlay | None) -> Ranged:
         revision = self._executor.revision

@@ -28,14 +28,14 @@ from kvstore.operations import (
     Result,
     Scan,
 )
-from kvstore.operations.etcd import EtcdRead
+from kvstore.operations.etcd import EtcdRead, Range
 from kvstore.operations.leases import LeaseInfo, LeasePage, LeaseRead
 from kvstore.operations.past import PastRead
 from kvstore.operations.snapshots import UNSETTLED, OfRange, ReadPin, ScanAt
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
-from kvstore.state.etcd_reads import EtcdReader, Progress
+from kvstore.state.etcd_reads import EtcdReader, Progress, are_gets
 from kvstore.state.history import History
 from kvstore.state.large_delete import holds_read
 from kvstore.state.lease_reads import read_leases
@@ -93,6 +93,8 @@ def _execute(
     operations: Sequence[ReadOperation],
     now_ms: Callable[[], int],
 ) -> list[Result] | None:
+    if operations and type(operations[0]) is Range and history is not None and are_gets(operations):
+        return EtcdReader(executor, history, progress).read_keys(cast(list[Range], operations))
     prefix, start, end = executor.prefix, executor.start, executor.end
     keys = [prefix + operation.key for operation in operations if type(operation) is Get]
     for key in keys:
@@ -114,8 +116,7 @@ def _execute(
     etcd: EtcdReader | None = None
     results: list[Result] = []
     for operation in operations:
-        if loaded or past is not None:
-            _check_size(loaded if past is None else loaded + past.value_bytes)
+        _check_size(loaded if past is None else loaded + past.value_bytes)
         if type(operation) is Get:
             results.append(next(gets))
         elif isinstance(operation, EtcdRead):  # the one shard of an etcd keyspace covers every key

@@ -5,7 +5,7 @@ Each method is a `rpc.Direct`. Its responses equal those that kv.py builds for t
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 
 from kvstore.api.etcd import kv_requests
 from kvstore.api.etcd.batcher import Batcher
@@ -13,7 +13,7 @@ from kvstore.api.etcd.composed import varint
 from kvstore.api.etcd.convert import encode_key_value
 from kvstore.api.etcd.rpc import Call, Message, Receiver
 from kvstore.operations import Put
-from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Ranged, Remove, Update
+from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Range, Ranged, Remove, Update
 
 
 class SingleKeys:
@@ -21,9 +21,13 @@ class SingleKeys:
         self._batcher = batcher
 
     def range(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
-        if request.range_end or request.revision > 0 or request.sort_target:
+        key = request.key
+        if 0 < len(key) == size - (2 if size < 130 else 3):  # the key is its only field
+            self._batcher.get(call, Range(0, key, key + b"\0"), _get_response, receiver, False)
+        elif request.range_end or request.revision > 0 or request.sort_target:
             return False
-        self._batcher.get(call, kv_requests.to_range(request), _get_response, receiver, request.serializable)
+        else:
+            self._batcher.get(call, kv_requests.to_range(request), _get_response, receiver, request.serializable)
         return True
 
     def put(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
@@ -43,9 +47,9 @@ class SingleKeys:
         return True
 
 
-def _header(call: Call, revision: int) -> bytes:
+def _header(origin: bytes, revision: int) -> bytes:
     """Field 1 of every response. It is shorter than 128 bytes."""
-    header = call.origin + b"\x18" + varint(revision) if revision else call.origin
+    header = origin + b"\x18" + varint(revision) if revision else origin
     return b"\x0a%c%b" % (len(header), header)
 
 
@@ -65,17 +69,23 @@ def _previous(tag: bytes, changed: Changed) -> bytes:
     return tag + varint(len(item)) + item
 
 
+@lru_cache(maxsize=64)
+def _read_header(origin: bytes, revision: int) -> bytes:
+    """The gets of a batch share their revision."""
+    return _header(origin, revision)
+
+
 def _get_response(call: Call, ranged: Ranged) -> bytes:
-    return _header(call, ranged.revision) + _range_fields(ranged)
+    return _read_header(call.origin, ranged.revision) + _range_fields(ranged)
 
 
 def _put_response(call: Call, revision: int) -> bytes:
-    return _header(call, revision)
+    return _header(call.origin, revision)
 
 
 def _update_response(call: Call, done: NestedDone) -> bytes:
     assert type(done.results[0]) is Changed
-    return _header(call, done.revision) + _previous(b"\x12", done.results[0])
+    return _header(call.origin, done.revision) + _previous(b"\x12", done.results[0])
 
 
 def _txn_response(txn: NestedTxn, call: Call, done: NestedDone) -> bytes:

@@ -146,10 +146,10 @@ class _Rpc(Exchange):
     def set_result(self, result: Message) -> None:
         if type(result) is Composed:
             self._send_pieces(wire.encode_pieces(result.pieces()))
-        elif len(data := b"" if result is None else wire.encode(result)) > STREAM_BYTES:
+        elif (size := len(data := b"" if result is None else wire.encode(result))) > STREAM_BYTES:
             self._send_pieces([data])
         else:
-            self.call.counts.sent_bytes += len(data)
+            self.call.counts.sent_bytes += size
             self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
             self._conclude("OK")
 
@@ -212,17 +212,14 @@ class _Unary(_Rpc):
     def on_data(self, data: bytes) -> None:
         self.call.counts.received_bytes += len(data)
         try:
+            method = self.method
+            if self._buffer is None and self.received_all and method.direct is not None and self._direct(data):
+                return
             if self._buffer is None and self.received_all and wire.frame_size(data) == len(data):
                 frame = data
-            elif not (frame := self._collect(data)):
+            elif not (frame := self._collect(data)) or (method.direct is not None and self._direct(frame)):
                 return
             self.incomplete, self._started = False, perf_counter()
-            method = self.method
-            if method.direct is not None and (request := wire.decode_small(method.request, frame)) is not None:
-                if (size := len(frame) - wire.PREFIX_BYTES) > _COVERED_BYTES:
-                    self._charge(size)
-                if method.direct(self.call, request, size, self):
-                    return
             if (decoded := wire.decode_cheap(method.request, frame, self.encoding)) is None:
                 self._charge(len(frame))
                 self._run(self._handle_costly(frame))
@@ -230,6 +227,17 @@ class _Unary(_Rpc):
                 self._run(self._handle(*decoded))
         except Exception as error:
             self._fail(self.server.translate(error))
+
+    def _direct(self, frame: bytes) -> bool:
+        """Return whether the method's direct handler has taken the request."""
+        method = self.method
+        assert method.direct is not None
+        self.incomplete, self._started = False, perf_counter()
+        if (request := wire.decode_small(method.request, frame)) is None:
+            return False
+        if (size := len(frame) - wire.PREFIX_BYTES) > _COVERED_BYTES:
+            self._charge(size)
+        return method.direct(self.call, request, size, self)
 
     def _handle(self, request: Message, size: int) -> Awaitable[Message]:
         if size > _COVERED_BYTES:

@@ -29,7 +29,8 @@ _STATUS_TEXT_BYTES_MAX = 2_000  # clients limit trailers to 8 KiB, and escaping 
 
 
 def is_grpc(headers: dict[bytes, bytes]) -> bool:
-    return headers.get(b"content-type", b"").partition(b";")[0] in (b"application/grpc", b"application/grpc+proto")
+    kind = headers.get(b"content-type", b"")
+    return kind == b"application/grpc" or kind.partition(b";")[0] in (b"application/grpc", b"application/grpc+proto")
 
 
 def encode(message: Message) -> bytes:
@@ -56,8 +57,9 @@ def frame_size(data: bytes | bytearray) -> int:
 
 
 def decode_small(kind: Message, frame: bytes) -> Message | None:
-    """The message of a small and well-formed frame, without counting its fields. Do not keep it: it may be large."""
-    if frame[0] or len(frame) > STEP_BYTES:
+    """The message if this is one small, whole frame. Its fields are not counted, so do not keep it: it may be large."""
+    size = len(frame) - PREFIX_BYTES
+    if not 0 <= size <= STEP_BYTES or _PREFIX.unpack_from(frame) != (0, size):
         return None
     try:
         return kind.FromString(frame[PREFIX_BYTES:])

@@ -152,12 +152,7 @@ class Exchange:
     """One stream. Subclasses implement the `on_` methods; this class discards its input."""
 
     deadline = inf
-    held = STREAM_BYTES
-    unacknowledged = 0
     sent = 0
-    received_all = False
-    finished = False  # nothing more can be sent
-    closed = False  # its bytes have been released
     incomplete = False  # the client owes the rest of a message
     progress = (0, 0)  # at the last check
     progress_at = 0.0
@@ -165,6 +160,11 @@ class Exchange:
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self.connection = connection
         self.id = stream_id
+        self.held = STREAM_BYTES
+        self.unacknowledged = 0
+        self.received_all = False
+        self.finished = False  # nothing more can be sent
+        self.closed = False  # its bytes have been released
         connection.exchanges[stream_id] = self
         connection.held += STREAM_BYTES
 
