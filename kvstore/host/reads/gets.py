@@ -115,6 +115,7 @@ class GetQueue:
 
     def tick(self, now_ms: int) -> None:
         """Stop waiting for overdue nodes. This replaces a timer per round or request."""
+        self._voters.consolidate(self._replicas)
         for round_ in self._rounds:
             self.due = True
             wait_ms = min(max(REPLY_WAIT_MS_MIN, self._voters.answer_time.bound_ms), REPLY_WAIT_MS_MAX)

@@ -9,7 +9,8 @@ Invariant: a round waits at most ASK_ALL_MS_MAX, plus timer delay, before it is 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Mapping
 
 from kvstore.host.liveness import Liveness
 from kvstore.replica.replica import Replica
@@ -19,6 +20,8 @@ ASK_ALL_MS = 5
 """Several round trips within a data centre."""
 ASK_ALL_MS_MAX = 100
 """Bounds the delay that a dead voter causes, even when all nodes are slow."""
+CONSOLIDATED_MAX = 64
+"""With more groups than this, nearly every peer is needed by one of them."""
 
 
 class AnswerTime:
@@ -53,7 +56,7 @@ def wants_round(replica: Replica) -> bool:
 class ReadRounds:
     """The due and in-flight rounds of all groups on a node."""
 
-    __slots__ = ("_asked", "_changes", "_in_flight", "_liveness", "_passed_over", "answer_time", "due")
+    __slots__ = ("_asked", "_changes", "_in_flight", "_liveness", "_new", "_passed_over", "answer_time", "due")
 
     def __init__(self, liveness: Liveness) -> None:
         self.due: dict[int, Replica] = {}  # by group: reads wait for a round to begin
@@ -63,6 +66,7 @@ class ReadRounds:
         self._passed_over: dict[str, int] = {}  # by node: the value of `_changes` when its reply was last overdue
         self._changes = 0  # counts overdue rounds and liveness changes; invalidates `_asked`
         self._asked: dict[int, tuple[ConfState, int, dict[int, str]]] = {}  # by group: (conf, `_changes`, voters)
+        self._new = False  # `_asked` has gained an entry since `consolidate`
 
     def want(self, replica: Replica) -> None:
         self.due[replica.group] = replica
@@ -89,13 +93,41 @@ class ReadRounds:
             return known[2]
         asked = self._fewest(replica)
         self._asked[replica.group] = (conf, self._changes, asked)
+        self._new = True
         return asked
 
-    def _fewest(self, replica: Replica) -> dict[int, str]:
+    def consolidate(self, replicas: Mapping[int, Replica]) -> None:
+        """Stop asking a node if its groups can all use nodes that are asked anyway. Call once per tick.
+
+        No group moves to a node that is down, or whose reply was the last to be overdue.
+        """
+        if not self._new or len(self._asked) > CONSOLIDATED_MAX:
+            return
+        self._new = False
+        asked = {
+            replica: voters
+            for group, (conf, changes, voters) in self._asked.items()
+            if changes == self._changes and (replica := replicas.get(group)) is not None
+            if replica.is_leader and conf is replica.raw.conf_state
+        }
+        users = Counter([node for voters in asked.values() for node in voters.values()])
+        latest = max(self._passed_over.values(), default=-1)
+        usable = {node for node in users if self._liveness.is_alive(node) and self._passed_over.get(node) != latest}
+        for node in sorted(users, key=users.__getitem__):
+            others = usable - {node}
+            moved = {one: self._fewest(one, others) for one, voters in asked.items() if node in voters.values()}
+            if all([others.issuperset(voters.values()) for voters in moved.values()]):
+                usable = others
+                asked |= moved
+        for replica, voters in asked.items():
+            self._asked[replica.group] = (replica.raw.conf_state, self._changes, voters)
+
+    def _fewest(self, replica: Replica, preferred: Collection[str] = ()) -> dict[int, str]:
         raw, own = replica.raw, replica.environment.node
         nodes = {peer: replica.node_of.get(peer, "") for peer in raw.voter_peers}
         spared: set[int] = set()
-        for peer in sorted(nodes, key=lambda peer: self._cost(nodes[peer], own), reverse=True):
+        costs = {peer: (node not in preferred, self._cost(node, own)) for peer, node in nodes.items()}
+        for peer in sorted(nodes, key=costs.__getitem__, reverse=True):
             spared.add(peer)
             if not raw.has_quorum_without(spared):
                 spared.discard(peer)
