@@ -29,7 +29,8 @@ from kvstore.wire.stream import LINEARIZABLE, Read, Refused, Results
 
 WAIT_MS = 100
 BUSY_MS = 250  # reads that are further apart go to the leader, which can serve them without waking a hibernating shard
-SHUNNED_MS = 30_000  # how long a node that did not answer is not asked
+PAUSE_MS_MIN = 500  # before a node that did not answer is asked again; doubles until it answers
+PAUSE_MS_MAX = 30_000
 REMEMBERED_MAX = 4_096  # shards, and nodes
 
 
@@ -42,7 +43,7 @@ class FollowerReads:
         self._ask_here = ask_here
         self._wait_ms = int(WAIT_MS * environment.config.timeout_scale)
         self._read_at_ms: dict[int, int] = {}  # by shard
-        self._shunned_until_ms: dict[str, int] = {}  # by address
+        self._paused: dict[str, tuple[int, int]] = {}  # by address: until when, and for how long
 
     async def ask(self, route: Route, frame: Read, *, here: bool) -> Results | None:
         """None if the leader must be asked; the frame's timeout is then what remains of it."""
@@ -68,20 +69,25 @@ class FollowerReads:
         addresses = [
             address
             for _, address, _ in route.replicas
-            if address not in (own, route.address) and self._shunned_until_ms.get(address, 0) <= now_ms
+            if address not in (own, route.address) and self._paused.get(address, (0, 0))[0] <= now_ms
         ]
         if not addresses or not self._environment.cluster_version.allows(Feature.FAIRNESS):
             return None  # older followers only redirect
         address = addresses[zlib.crc32(own.encode()) % len(addresses)]
         try:
             async with asyncio.timeout(self._wait_ms / 1_000):
-                return await self._forwarder.ask(address, frame)
+                answer = await self._forwarder.ask(address, frame)
         except (KVError, TimeoutError):
-            _remember(self._shunned_until_ms, address, now_ms + SHUNNED_MS)
+            until_ms, pause_ms = self._paused.get(address, (0, 0))
+            if until_ms <= now_ms:  # frames that were in flight together count once
+                pause_ms = min(max(PAUSE_MS_MIN, 2 * pause_ms), PAUSE_MS_MAX)
+                _remember(self._paused, address, (now_ms + pause_ms, pause_ms))
             return None
+        self._paused.pop(address, None)
+        return answer
 
 
-def _remember(times_ms: dict[Any, int], key: object, time_ms: int) -> None:
-    if len(times_ms) >= REMEMBERED_MAX and key not in times_ms:
-        times_ms.clear()
-    times_ms[key] = time_ms
+def _remember(table: dict[Any, Any], key: object, value: object) -> None:
+    if len(table) >= REMEMBERED_MAX and key not in table:
+        table.clear()
+    table[key] = value

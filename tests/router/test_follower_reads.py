@@ -10,7 +10,6 @@ from kvstore.base.errors import Code, Unavailable
 from kvstore.operations import Get, encode
 from kvstore.operations.etcd import Range
 from kvstore.replica.requests import refusal
-from kvstore.router.follower_reads import SHUNNED_MS
 from kvstore.wire.stream import LINEARIZABLE, Read, Results
 from tests.replica.world import SHARD, World
 from tests.router.test_router import OK, Script, router_with
@@ -52,7 +51,7 @@ def test_the_leader_answers_if_the_follower_does_not(failure):
 
 
 @simulated
-async def test_a_frozen_follower_delays_one_read_briefly():
+async def test_frozen_followers_are_asked_less_and_less_often():
     class Frozen(Script):
         async def ask(self, address, frame):
             answer = await super().ask(address, frame)
@@ -60,8 +59,11 @@ async def test_a_frozen_follower_delays_one_read_briefly():
 
     router = router_with(script := Frozen(OK))
     assert [len(await asked(router, script)) for _ in range(6)] == [1, 2, 2, 1, 1, 1]
-    await asyncio.sleep(SHUNNED_MS / 1_000)
-    assert [len(await asked(router, script)) for _ in range(2)] == [1, 2]
+    delayed = 0
+    for _ in range(600):
+        await asyncio.sleep(0.1)
+        delayed += len(await asked(router, script)) - 1
+    assert 2 <= delayed <= 14
 
 
 def read_at(node, *operations):
