@@ -18,6 +18,7 @@ from benchmarks.subjects import (
     etcd_api,
     idle,
     limits,
+    nodes,
     overload,
     snapshots,
     throughput,
@@ -43,6 +44,7 @@ SUBJECTS = {
         etcd_api.measure, 165, "the same gRPC requests to both stores", uses_etcd=True, uses_h2load=True
     ),
     "scale": Subject(throughput.scale, 115, "more shards, nodes and clients"),
+    "nodes": Subject(nodes.measure, 85, "a model of scaling out, and forwarded requests", uses_h2load=True),
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
     "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
     "overload": Subject(overload.measure, 50, "ten times capacity"),

@@ -21,6 +21,12 @@ from kvstore.testing.process_cluster import ProcessCluster
 KEY, VALUE = b"object", random.Random(2).randbytes(2_500)
 PAGE_KEYS, LISTED_VALUE = 500, VALUE[:1_000]
 CALLERS = {"1 caller": (1, 1), "64 connections": (64, 1), "4 connections of 64 streams": (4, 64)}
+GET = pb.RangeRequest(key=KEY).SerializeToString()
+UPDATE = pb.TxnRequest(  # Kubernetes's, with a comparison that keeps succeeding, because h2load repeats one request
+    compare=[{"key": KEY, "target": "MOD", "result": "GREATER", "mod_revision": 0}],
+    success=[{"request_put": {"key": KEY, "value": VALUE}}],
+    failure=[{"request_range": {"key": KEY}}],
+).SerializeToString()
 
 
 async def measure(run: Run) -> list[Table]:
@@ -60,7 +66,7 @@ async def fill(addresses: Sequence[str], keys: int) -> None:
 
 
 async def gets(addresses: Sequence[str], pids: Sequence[int], shape: tuple[int, int], seconds: float) -> Sample:
-    load = h2load.Load(etcd.RANGE, pb.RangeRequest(key=KEY).SerializeToString(), *shape)
+    load = h2load.Load(etcd.RANGE, GET, *shape)
     result = await h2load.measure(await etcd.leader_of(addresses), load, seconds, pids)
     if [record.value for record in pb.RangeResponse.FromString(result.after).kvs] != [VALUE]:
         raise GrpcError("a get returned the wrong value")
@@ -68,13 +74,7 @@ async def gets(addresses: Sequence[str], pids: Sequence[int], shape: tuple[int, 
 
 
 async def updates(addresses: Sequence[str], pids: Sequence[int], shape: tuple[int, int], seconds: float) -> Sample:
-    """Kubernetes's update, with a comparison that keeps succeeding, because h2load repeats one request."""
-    request = pb.TxnRequest(
-        compare=[{"key": KEY, "target": "MOD", "result": "GREATER", "mod_revision": 0}],
-        success=[{"request_put": {"key": KEY, "value": VALUE}}],
-        failure=[{"request_range": {"key": KEY}}],
-    )
-    load = h2load.Load(etcd.TXN, request.SerializeToString(), *shape)
+    load = h2load.Load(etcd.TXN, UPDATE, *shape)
     result = await h2load.measure(await etcd.leader_of(addresses), load, seconds, pids)
     first, last = (pb.TxnResponse.FromString(response).header.revision for response in (result.before, result.after))
     if (written := last - first - 1) < result.answered:
