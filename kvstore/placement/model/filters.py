@@ -3,6 +3,9 @@
 Users see these reasons when a drain is blocked.
 
 Invariant: a node that passes all filters is safe to try; choosing the best one is up to the scheduler.
+Invariant: no replacement gives one host a shard's majority while the cluster has enough hosts, even if some are down.
+           A shard that waits for a host recovers from a second outage by itself, and survives the loss of any one
+           host's disks. One that has doubled up does not.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from kvstore.placement.model.view import View
 
 Filter = Callable[[View, ShardView, NodeView], str | None]
 BUSY = "it is receiving other replicas"
+SHARED_HOST = "the shard would lose its majority with that node's host"
 
 
 def not_up(view: View, shard: ShardView, node: NodeView) -> str | None:
@@ -55,16 +59,19 @@ def busy(view: View, shard: ShardView, node: NodeView) -> str | None:
     return BUSY if view.receiving[node.id] >= view.thresholds.receiving_max else None
 
 
-FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, disk_full, busy)
+FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, disk_full)
 
 
-def veto(view: View, shard: ShardView, node: NodeView) -> str | None:
-    """Return the first reason why the node cannot receive a replica of the shard, or None if it can."""
+def veto(view: View, shard: ShardView, node: NodeView, *, away: str | None = None) -> str | None:
+    """Return the first reason why the node cannot receive a replica of the shard, or None if it can. `away`: the voter
+    that it would replace."""
     for one in FILTERS:
         reason = one(view, shard, node)
         if reason is not None:
             return reason
-    return None
+    if node.host and away is not None and view.concentrates(shard, away=away, to=node.id):
+        return SHARED_HOST
+    return busy(view, shard, node)
 
 
 def can_send(view: View, shard: ShardView) -> bool:
@@ -105,7 +112,9 @@ def targets(view: View, shard: ShardView, *, away: str | None) -> Iterator[NodeV
     Nodes in a zone that already has a replica come last, but are not excluded.
     """
     candidates = [
-        node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None
+        node
+        for node in view.nodes.values()
+        if not busy(view, shard, node) and veto(view, shard, node, away=away) is None
     ]
     shares, others = view.shares(), _others(view, shard, away)
 
@@ -127,15 +136,16 @@ def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView |
     others = _others(view, shard, away)
     reached = _added_crowding(best, others)
     for node in view.nodes.values():
-        if busy(view, shard, node) and _added_crowding(node, others) < reached and veto(view, shard, node) == BUSY:
+        better = busy(view, shard, node) and _added_crowding(node, others) < reached
+        if better and veto(view, shard, node, away=away) == BUSY:
             return None
     return best
 
 
-def blocked_by(view: View, shard: ShardView) -> str:
+def blocked_by(view: View, shard: ShardView, *, away: str | None = None) -> str:
     """Explain why no node can receive a replica, as in "n4: it is down; n5: ...". Omits nodes that have one."""
     reasons: Counter[str] = Counter()
     for node in view.nodes.values():
         if node.health != Health.REMOVED and has_a_replica(view, shard, node) is None:
-            reasons[f"{node.name}: {veto(view, shard, node) or 'it is eligible'}"] += 1
+            reasons[f"{node.name}: {veto(view, shard, node, away=away) or 'it is eligible'}"] += 1
     return "; ".join(sorted(reasons)) or "every node has a replica already"

@@ -37,6 +37,18 @@ def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | No
     return None
 
 
+def needs_any(view: View, nodes: Collection[str], down: Collection[str]) -> list[int]:
+    """Return the shards that have a voter on these nodes, and no serving majority without them. `down`: nodes that
+    have stopped, which the view may not reflect yet."""
+    absent = {*nodes, *down}
+    return sorted(
+        shard.id
+        for shard in view.shards.values()
+        if any(node in nodes for node in shard.voters)
+        and sum(node not in absent and view.serves(shard, node) for node in shard.voters) < shard.quorum
+    )
+
+
 def danger(view: View, shard: ShardView, plan: Plan) -> str | None:
     """Return why the plan is unsafe, or None."""
     serving = {node for node in shard.voters if view.serves(shard, node)}

@@ -74,6 +74,7 @@ class View:
         self.scattering: dict[tuple[int, ...], float] = {}  # set of shards -> time of its last activity
         self._pinned_until: dict[int, float] = {}  # shard -> when balancing may move it again
         self._least: dict[int, Crowding] = {}  # cache of least_crowding, by replica count
+        self._host_limits: dict[int, int] = {}  # cache of host_limit, by replica count
         self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
         self._shares_until = 0.0  # the cache also expires when a down node becomes lost
         self.homes = 0  # nodes that may keep a replica
@@ -160,6 +161,31 @@ class View:
         if count not in self._least:
             self._least[count] = least_crowding([(node.zone, node.host or node.id) for node in self.serving()], count)
         return self._least[count]
+
+    def by_host(self, nodes: Iterable[str]) -> Counter[str]:
+        """Count these nodes by host, leaving out removed ones."""
+        known = (self.nodes.get(node) or NodeView(id=node, name="") for node in nodes)
+        return Counter(one.host or one.id for one in known if one.health != Health.REMOVED)
+
+    def host_limit(self, count: int) -> int:
+        """The most voters, of `count`, that one host may hold so that a majority survives its loss. No limit applies if
+        the cluster has too few hosts for that. Down and draining hosts count, because they may return."""
+        if count not in self._host_limits:
+            limit = (count - 1) // 2
+            room = sum(min(nodes, limit) for nodes in self.by_host(self.nodes).values())
+            self._host_limits[count] = limit if room >= count else count
+        return self._host_limits[count]
+
+    def concentrates(self, shard: ShardView, *, away: str | None, to: str | None = None) -> bool:
+        """Whether moving or dropping the voter on `away` leaves fewer of the wanted voters within `host_limit`."""
+        wanted = self.wanted(shard)
+        limit = self.host_limit(wanted)
+
+        def within_limit(voters: Iterable[str]) -> int:
+            return min(wanted, sum(min(count, limit) for count in self.by_host(voters).values()))
+
+        after = [node for node in (*shard.voters, to) if node is not None and node != away]
+        return limit < wanted and within_limit(after) < within_limit(shard.voters)
 
     def placed(self, shard: int) -> Placement:
         """The shard's placement once its running plan, if any, has completed."""
@@ -365,6 +391,7 @@ class View:
 
     def _recheck(self) -> None:
         self._least.clear()
+        self._host_limits.clear()
         self._shares = None
         self.homes = homes(self.nodes.values())
         self._meta_wanted = meta_voters_wanted(self.nodes.values())
@@ -404,9 +431,13 @@ def homes(nodes: Iterable[NodeView]) -> int:
 
 
 def meta_voters_wanted(nodes: Collection[NodeView]) -> int:
-    """The meta group's target voter count. Draining nodes count toward three voters, but not toward five."""
-    staying = sum(not node.draining for node in nodes if node.health != Health.REMOVED)
-    return min(meta_voters(homes(nodes)), max(3, meta_voters(staying)))
+    """The meta group's target voter count. Draining nodes count toward three voters, but not toward five.
+
+    Five voters need five hosts. On fewer, one host could hold three of them, or two of the four that the group has
+    while it grows or shrinks.
+    """
+    staying = {node.host or node.id for node in nodes if not node.draining and node.health != Health.REMOVED}
+    return min(meta_voters(homes(nodes)), max(3, meta_voters(len(staying))))
 
 
 def _topology(node: NodeView) -> tuple[object, ...]:

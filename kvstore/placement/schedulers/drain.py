@@ -65,7 +65,7 @@ def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
     simply be removed. Raises Unavailable if a replacement is only temporarily impossible."""
     if node not in shard.voters or len(shard.voters) > view.wanted(shard):
         return None
-    if all(veto(view, shard, one) not in (None, BUSY) for one in view.nodes.values()):
+    if all(veto(view, shard, one, away=node) not in (None, BUSY) for one in view.nodes.values()):
         return None
     candidates = can_send(view, shard) and view.has_room() and not shard.joint
     target = best_target(view, shard, away=node) if candidates else None
@@ -149,4 +149,4 @@ def _obstacle(view: View, shard: ShardView, node: str) -> str | None:
     if best_target(view, shard, away=node) is not None:
         return None
     busy = any(view.receiving[one.id] >= view.thresholds.receiving_max for one in view.serving())
-    return None if busy else f"no node can take its replica: {blocked_by(view, shard)}"
+    return None if busy else f"no node can take its replica: {blocked_by(view, shard, away=node)}"

@@ -1,7 +1,7 @@
 """Keeps every shard, including the meta group, at its target replica count with no replica on a lost node.
 
 Invariant: a down node keeps its replicas. So does a lost node while no other can take over, unless it was removed or
-           dropping its replica lets the shard tolerate more failures.
+           dropping its replica lets the shard tolerate more failures. Neither gives one host the majority.
 Invariant: a lost replica on a live node is replaced too. If there is no other node, it is rebuilt in place, but only if
            it has stopped: one that is merely partitioned from its leader may still vote for another.
 Invariant: repair terminates, because each plan reduces the number of missing, surplus or unfinished replicas.
@@ -56,11 +56,10 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
         return _shrink(view, shard, wanted)
     if not lost and len(shard.voters) == wanted:
         return None
-    target = best_target(view, shard, away=lost[0] if lost else None) if can_send(view, shard) else None
     if lost:
-        if target is not None:
-            why = _loss_reason(view, lost[0])
-            return replace(view, shard, away=lost[0], to=target.id, kind=Kind.REPAIR, reason=why)
+        for away in lost if can_send(view, shard) else ():
+            if (target := best_target(view, shard, away=away)) is not None:
+                return replace(view, shard, away=away, to=target.id, kind=Kind.REPAIR, reason=_loss_reason(view, away))
         others = [one for one in view.nodes if one not in shard.nodes and not view.is_removed(one)]
         if view.is_removed(lost[0]) and not others:
             why = f"{view.name(lost[0])} was removed from the cluster, and no other node is left"
@@ -69,6 +68,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
             why = f"{_loss_reason(view, lost[0])}; rebuilding it in place because no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         return _drop_lost_voter(view, shard, lost)
+    target = best_target(view, shard, away=None) if can_send(view, shard) else None
     if target is None:
         return None
     return add(view, shard, to=target.id, kind=Kind.REPAIR, reason=f"{len(shard.voters)} of {wanted} replicas")
@@ -88,6 +88,9 @@ def _drop_lost_voter(view: View, shard: ShardView, lost: list[str]) -> Plan | No
     voters = len(shard.voters)
     if (voters - len(lost)) // 2 >= voters // 2:
         return None
+    most = max(view.by_host(node for node in shard.voters if node != lost[0]).values())
+    if most > max(1, (voters - 2) // 2) and view.concentrates(shard, away=lost[0]):
+        return None  # the rest would depend on one host
     why = (
         f"{view.name(lost[0])} has been down for too long and no other node can take over; removing it lets the shard "
         "tolerate more failures"
@@ -101,9 +104,12 @@ def _resolve_learner(view: View, shard: ShardView, *, missing: int) -> Plan | No
     for node in sorted(shard.learners):
         going = sorted(shard.voters, key=lambda one: (not view.has_lost(shard, one), one))
         going = [one for one in going if view.has_lost(shard, one) or view.is_draining(one)]
+        apart = [one for one in going if not view.concentrates(shard, away=one, to=node)]
         eligible = view.in_service(node) and not view.avoids(shard.id, node)
-        if going and eligible and (plan := _take_over(view, shard, node, going[0])) is not None:
+        if apart and eligible and (plan := _take_over(view, shard, node, apart[0])) is not None:
             return plan
+        if going and not apart:
+            missing = min(missing, view.wanted(shard) - len(shard.voters))  # it cannot stand in for a lost voter
         grace = LEARNER_SECONDS_MAX + SNAPSHOT_ALLOWANCE * (
             shard.data_bytes // view.thresholds.snapshot_bytes_per_second
         )
@@ -128,8 +134,8 @@ def _take_over(view: View, shard: ShardView, node: str, away: str) -> Plan | Non
 
 
 def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
-    """Remove one voter. In order of preference: lost, out of service, crowding a zone, a follower, on the fullest
-    node, most recently added."""
+    """Remove one voter. In order of preference: removed, not needed to survive the loss of a host, lost, out of
+    service, crowding a zone, a follower, on the fullest node, most recently added."""
     shares = view.shares()
 
     def unwanted(node: str) -> tuple[object, ...]:
@@ -137,6 +143,7 @@ def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
         fullness = len(view.replicas.get(node, ())) / max(shares.get(node, 0.0), 1e-9)
         return (
             not view.is_removed(node),
+            view.concentrates(shard, away=node),
             not view.has_lost(shard, node),
             view.in_service(node) and view.serves(shard, node),
             rest,
