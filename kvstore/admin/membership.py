@@ -32,9 +32,9 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders
 from kvstore.meta.desired_state import draining_key, encode_setting, setting_key
 from kvstore.meta.member_status import Gossip, MemberStatus, census, count_states
-from kvstore.meta.members import MemberRecord, Records, encode_member, member_key, removed_key
+from kvstore.meta.members import Member, MemberRecord, Records, encode_member, member_key, removed_key
 from kvstore.meta.settings import DEFAULTS
-from kvstore.operations import Batch, Cas, Delete, Put
+from kvstore.operations import Batch, Cas, Delete, Get, Put
 from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 from kvstore.transport.quiet_log import QuietLog
@@ -74,6 +74,7 @@ class MembershipAdmin:
             calls.admit.handled_by(self._admit),
             calls.join.handled_by(self._join_here),
             calls.remove_node.handled_by(self._remove_node_here),
+            calls.remove_host.handled_by(self._remove_host_here),
         ]
 
     # -- on any node -------------------------------------------------------------------------------------------------
@@ -112,6 +113,11 @@ class MembershipAdmin:
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """Remove a member permanently. `node_id` guards against the name having passed to another node."""
         return await self._node.at_leader(META_SHARD, calls.remove_node(name=name, node_id=node_id))
+
+    async def remove_host(self, name: str, node_id: str | None = None) -> dict[str, Any]:
+        """Remove all members of a host permanently. `node_id`, of any of them, guards against a replaced host."""
+        self._placement.require_hosts()
+        return await self._node.at_leader(META_SHARD, calls.remove_host(name=name, node_id=node_id))
 
     def _member_rows(self, records: Records | None) -> list[MemberStatus]:
         return census(records, self._gossip.members(), self._gossip.now())
@@ -199,16 +205,40 @@ class MembershipAdmin:
                 if not gone:
                     raise NotFound(f"there is no member {name}")
                 return {"removed": name, "node_id": gone[-1]}
-            if len(records.members) == 1:
-                raise Invalid("the last member cannot be removed")
-            node = known.record.node
+            await self._remove(records, [known])
+            return {"removed": name, "node_id": known.record.node}
+
+    async def _remove_host_here(self, *, name: str, node_id: str | None = None) -> dict[str, Any]:
+        """With `node_id`, a retry succeeds and removes nothing."""
+        await self.bind_founders()
+        async with self._removing:
+            records = await self._current_records()
+            if node_id in records.removed:
+                return {"removed": name, "nodes": []}
+            members = records.on_host(name)
+            if not members:
+                raise NotFound(f"there is no host {name!r}")
+            if node_id is not None and all(one.record.node != node_id for one in members):
+                raise Conflict(f"node {node_id} is not on host {name!r}")
+            await self._remove(records, members, host=name)
+            return {"removed": name, "nodes": [one.record.name for one in members]}
+
+    async def _remove(self, records: Records, members: list[Member], host: str = "") -> None:
+        """Remove all of these members, or none."""
+        if len(members) == len(records.members):
+            raise Invalid(f"the last {'host' if host else 'member'} cannot be removed")
+        removed = set(records.removed)
+        writes: list[Put | Delete | Cas | Get] = []
+        for member in members:
+            name, node = member.record.name, member.record.node
             if self._gossip.alive(node):
-                self._placement.check_removal(known.record, records.removed)
-            unbind = Cas(0, member_key(name), None, known.revision)
-            forget = Delete(0, draining_key(name))
-            await self._node.write_meta(Batch(0, [unbind, forget, Put(0, removed_key(node), name.encode())]))
-            self._gossip.declare_left(node)
-            return {"removed": name, "node_id": node}
+                self._placement.check_removal(member.record, removed, host)
+            removed.add(node)
+            writes.append(Cas(0, member_key(name), None, member.revision))
+            writes += [Delete(0, draining_key(name)), Put(0, removed_key(node), name.encode())]
+        await self._node.write_meta(Batch(0, writes))
+        for member in members:
+            self._gossip.declare_left(member.record.node)
 
     async def _current_records(self) -> Records:
         """Read the records linearizably. A newly elected or deposed leader may have stale records, and a node that

@@ -288,6 +288,9 @@ class NodeAdmin:
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         return await self._membership.remove_node(name, node_id)
 
+    async def remove_host(self, name: str, node_id: str | None = None) -> dict[str, Any]:
+        return await self._membership.remove_host(name, node_id)
+
     async def bind_founders(self) -> None:
         await self._membership.bind_founders()
 

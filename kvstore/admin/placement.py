@@ -150,19 +150,26 @@ class PlacementAdmin:
                 )
             await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
 
-    async def drain(self, name: str) -> dict[str, Any]:
-        """Start moving all leaders and replicas off the node, and return the progress."""
-        await self._at_driver(calls.drain(name=name))
+    async def drain(self, name: str, *, host: bool = False) -> dict[str, Any]:
+        """Start moving all leaders and replicas off a node, or off every node of a host, and return the progress."""
+        await self._at_driver(calls.drain(name=name, host=host and self.require_hosts()))
         try:
-            return await self.drain_progress(name)
+            return await self.drain_progress(name, host=host)
         except Unavailable as error:
             raise Unavailable(f"the drain has started, but {error.message}", definite=False) from None
 
-    async def undrain(self, name: str) -> dict[str, Any]:
-        return await self._at_driver(calls.undrain(name=name))
+    async def undrain(self, name: str, *, host: bool = False) -> dict[str, Any]:
+        return await self._at_driver(calls.undrain(name=name, host=host and self.require_hosts()))
 
-    async def drain_progress(self, name: str) -> dict[str, Any]:
-        return await self._at_driver(calls.drain_progress(name=name))
+    async def drain_progress(self, name: str, *, host: bool = False) -> dict[str, Any]:
+        return await self._at_driver(calls.drain_progress(name=name, host=host and self.require_hosts()))
+
+    def require_hosts(self) -> bool:
+        """Return True, or raise Unavailable if the meta leader may be too old to act on a host."""
+        version = self._host.environment.cluster_version
+        if not version.allows(Feature.HOSTS):
+            raise Unavailable(version.refusal(Feature.HOSTS))
+        return True
 
     async def settings(self) -> dict[str, Any]:
         return await self._at_driver(calls.settings())
@@ -218,30 +225,33 @@ class PlacementAdmin:
     async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> calls.Running:
         return calls.Running(self.placement_service.driver.merge(shard, target, operator))
 
-    async def _drain_here(self, *, name: str) -> dict[str, Any]:
+    async def _drain_here(self, *, name: str, host: bool = False) -> dict[str, Any]:
+        """A host's nodes start draining in one write, so that none receives the replicas of another."""
         await self._node.bind_founders()
-        node = self._member(name)
+        members = self.select(name, host=host)
         draining = set(self.placement_service.desired().draining.values())
-        staying = [one.record.node for one in self._node.led_records().members if one.record.node not in draining]
-        if staying == [node]:
-            raise Invalid(f"cannot drain {name}: it is the last node that is not being drained")
-        await self._node.write_meta(Put(0, draining_key(name), node.encode()))
+        staying = [one.record for one in self._node.led_records().members if one.record.node not in draining]
+        if staying and all(one in members for one in staying):
+            raise Invalid(f"cannot drain {name}: it is the last {'host' if host else 'node'} that is not being drained")
+        await self._node.write_meta(Batch(0, [Put(0, draining_key(one.name), one.node.encode()) for one in members]))
         return {"draining": name}
 
-    async def _undrain_here(self, *, name: str) -> dict[str, Any]:
-        self._member(name)
-        await self._node.write_meta(Delete(0, draining_key(name)))
+    async def _undrain_here(self, *, name: str, host: bool = False) -> dict[str, Any]:
+        members = self.select(name, host=host)
+        await self._node.write_meta(Batch(0, [Delete(0, draining_key(one.name)) for one in members]))
         return {"draining": None, "node": name}
 
-    async def _progress_here(self, *, name: str) -> dict[str, Any]:
-        node = self._member(name)
-        draining = node in self.placement_service.desired().draining.values()
-        return self.placement_service.driver.drain_progress(node) | {"node": name, "draining": draining}
+    async def _progress_here(self, *, name: str, host: bool = False) -> dict[str, Any]:
+        service = self.placement_service
+        nodes = {one.node: one.name for one in self.select(name, host=host)}
+        draining = nodes.keys() <= set(service.desired().draining.values())
+        progress = service.driver.drain_progress(*nodes, down=service.down_now())
+        return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
 
-    def check_removal(self, member: MemberRecord, removed: Collection[str]) -> None:
+    def check_removal(self, member: MemberRecord, removed: Collection[str], host: str = "") -> None:
         """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
 
-        `removed`: ids of the nodes already removed.
+        `removed`: ids of the nodes already removed. `host`: the host that is being removed, if any.
         """
         driver = self.placement_service.driver
         if not driver.ready and not self._is_cut_off(member.node):
@@ -249,8 +259,8 @@ class PlacementAdmin:
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:
             raise Invalid(
-                f"shard {shard.id} would lose its majority permanently if {member.name} were removed; drain it "
-                f"first: kvctl node drain {member.name} --wait"
+                f"shard {shard.id} would lose its majority permanently if {host or member.name} were removed; drain it "
+                f"first: kvctl node drain {f'--host {host}' if host else member.name} --wait"
             )
 
     def _is_cut_off(self, node: str) -> bool:
@@ -263,14 +273,15 @@ class PlacementAdmin:
         """See `PlacementDriver.may_give_up`."""
         return self.placement_service.driver.may_give_up(node)
 
-    def _member(self, name: str) -> str:
-        """Return the member's node id. Raises NotFound."""
-        known = self._node.led_records().named(name)
-        if known is None:
+    def select(self, name: str, *, host: bool) -> list[MemberRecord]:
+        """Return the member of this name, or the members of this host. Raises NotFound."""
+        records = self._node.led_records()
+        found = [one.record for one in (records.on_host(name) if host else [records.named(name)]) if one is not None]
+        if not found:
             if self._node.led(META_SHARD).leads is None:
                 raise NotLeader("the meta leader is still applying its log")
-            raise NotFound(f"there is no member {name}")
-        return known.record.node
+            raise NotFound(f"there is no host {name!r}" if host else f"there is no member {name}")
+        return found
 
     async def _settings_here(self) -> dict[str, Any]:
         desired = self.placement_service.desired()

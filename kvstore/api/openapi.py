@@ -79,6 +79,7 @@ def _path_parameters() -> Json:
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
         "credential": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A credential's name."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
+        "host": _path("name", {"type": "string", "minLength": 1}, "A host label, or the name of a node without one."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
     }
 
@@ -130,6 +131,11 @@ def _query_parameters(limits: Limits) -> Json:
             "node_id",
             {"type": "string", "pattern": "^[0-9a-f]{32}$"},
             "Remove the member only if it has this id, so a delayed request cannot remove its replacement.",
+        ),
+        "hostNodeId": _query(
+            "node_id",
+            {"type": "string", "pattern": "^[0-9a-f]{32}$"},
+            "Remove the host only if this node is on it, so a delayed request cannot remove its replacement.",
         ),
         "routesKeyspace": _query("keyspace", {"type": "string"}, "Only the shards of this keyspace."),
         "routesVersion": _query(

@@ -40,6 +40,7 @@ class Feature(StrEnum):
     CREDENTIAL_EXPIRY = "changing a credential's expiry"
     ARCHIVE = "archiving a keyspace"
     ALARMS = "raising an etcd alarm"
+    HOSTS = "draining, checking or removing a whole host"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -57,6 +58,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.CREDENTIAL_EXPIRY: "0.4.0",
     Feature.ARCHIVE: "0.4.0",
     Feature.ALARMS: "0.4.0",
+    Feature.HOSTS: "0.4.0",
 }
 assert set(SINCE) == set(Feature)
 

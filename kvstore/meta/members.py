@@ -44,6 +44,10 @@ class Records(msgspec.Struct, frozen=True, array_like=True):
     def named(self, name: str) -> Member | None:
         return next((member for member in self.members if member.record.name == name), None)
 
+    def on_host(self, host: str) -> list[Member]:
+        """A member without a host label counts as a host of its own name."""
+        return [one for one in self.members if (one.record.labels.get("host") or one.record.name) == host]
+
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(MemberRecord)

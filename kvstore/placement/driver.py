@@ -33,7 +33,7 @@ from kvstore.placement.execution.controller import HISTORY_MAX, OperatorControll
 from kvstore.placement.history import SAVE_SECONDS, History
 from kvstore.placement.model.observed import Health, NodeView, shard_view
 from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
-from kvstore.placement.model.safety import has_quorum
+from kvstore.placement.model.safety import has_quorum, needs_any
 from kvstore.placement.model.view import View
 from kvstore.placement.replica_gc import gone
 from kvstore.placement.reports import NodeReport, ShardReport
@@ -518,32 +518,37 @@ class PlacementDriver:
     def _row(self, operator: Operator) -> dict[str, Any]:
         return operator.describe(self.view.now, self.view.name)
 
-    def drain_progress(self, node: str) -> dict[str, Any]:
-        """Return the drain progress of a node (an id)."""
+    def drain_progress(self, *nodes: str, down: Collection[str] = ()) -> dict[str, Any]:
+        """Return the combined drain progress of nodes (ids), and whether they can stop together. `down`: see
+        `needs_any`."""
         view = self.view
-        state = drain_state(view, node)
-        unknown = self._unknown_on(node)
-        unheard = [one.name for one in view.nodes.values() if one.silent and one.health == Health.UP]
-        blocked = [*state.blocked, *((shard, UNKNOWN) for shard in unknown)]
-        progress: dict[str, Any] = {
-            "node": view.name(node),
-            "draining": node in view.nodes and view.nodes[node].draining,
+        states = [drain_state(view, node) for node in nodes]
+        unknown = sorted({shard for node in nodes for shard in self._unknown_on(node)})
+        unheard = [one for one in view.nodes.values() if one.silent and one.health == Health.UP]
+        blocked = [*(one for state in states for one in state.blocked), *((shard, UNKNOWN) for shard in unknown)]
+        needed_by = [*needs_any(view, nodes, down), *unknown]
+        done = self.ready and all(state.done for state in states) and not unknown and not unheard
+        estimates = [
+            self._drains[node].seconds(view.now, state.work, state.movable) if node in self._drains else None
+            for node, state in zip(nodes, states, strict=True)
+            if len(nodes) == 1 or not state.done
+        ]
+        known = [round(seconds, 1) for seconds in estimates if seconds is not None]
+        return {
+            "node": view.name(nodes[0]),
+            "draining": all(map(view.is_draining, nodes)),
             "ready": self.ready,
-            "done": self.ready and state.done and not unknown and not unheard,
-            "leaders": state.leaders,
-            "replicas": state.replicas + len(unknown),
-            "bytes": state.data_bytes,
-            "moving": state.moving,
+            "done": done,
+            "leaders": sum(state.leaders for state in states),
+            "replicas": sum(state.replicas for state in states) + len(unknown),
+            "bytes": sum(state.data_bytes for state in states),
+            "moving": sum(state.moving for state in states),
             "blocked": [{"shard": shard, "reason": reason} for shard, reason in blocked[:BLOCKED_MAX]],
-            "unheard": unheard,
-            "seconds_left": None,
+            "unheard": [one.name for one in unheard],
+            "seconds_left": 0.0 if done else max(known) if known and len(known) == len(estimates) else None,
+            "can_stop": self.ready and not needed_by and all(one.id in nodes for one in unheard),
+            "needed_by": needed_by[:BLOCKED_MAX],
         }
-        if progress["done"]:
-            progress["seconds_left"] = 0.0
-        elif node in self._drains:
-            seconds = self._drains[node].seconds(view.now, state.work, state.movable)
-            progress["seconds_left"] = None if seconds is None else round(seconds, 1)
-        return progress
 
     def _unknown_on(self, node: str) -> list[int]:
         """Return shards with a replica on the node that no leader has reported to this driver.

@@ -156,6 +156,10 @@ class PlacementService:
             down=lambda node: None if self._gossip.alive(node) else downtimes.get(node, 0.0),
         )
 
+    def down_now(self) -> list[str]:
+        """The nodes that gossip reports as down. The driver's view follows only at its next round."""
+        return [node for node in self.driver.view.nodes if not self._gossip.alive(node)]
+
     def _upgrade(self, records: Records, meta: ShardState) -> None:
         """Store any changes to the member versions and the cluster version."""
         self._learn(read_version(meta))

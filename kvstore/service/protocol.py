@@ -221,11 +221,14 @@ class DataService(Protocol):
 class Placement(Protocol):
     """Requests to the placement driver, from any node. Implemented by `admin.placement`."""
 
-    async def drain(self, name: str) -> dict[str, Any]:
-        """Progress: replicas, leaders, bytes, blocked: [{shard, reason}], seconds_left, done, ...."""
+    async def drain(self, name: str, *, host: bool = False) -> dict[str, Any]:
+        """Progress: replicas, leaders, bytes, blocked: [{shard, reason}], seconds_left, done, can_stop, ....
 
-    async def undrain(self, name: str) -> dict[str, Any]: ...
-    async def drain_progress(self, name: str) -> dict[str, Any]: ...
+        With `host`, `name` is a host label and selects all of its nodes.
+        """
+
+    async def undrain(self, name: str, *, host: bool = False) -> dict[str, Any]: ...
+    async def drain_progress(self, name: str, *, host: bool = False) -> dict[str, Any]: ...
     async def settings(self) -> dict[str, Any]:
         """settings: [{name, value, default, changed}]."""
 
@@ -386,6 +389,9 @@ class Admin(Protocol):
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]: ...
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """With `node_id`, raises Conflict if the name now belongs to another node."""
+
+    async def remove_host(self, name: str, node_id: str | None = None) -> dict[str, Any]:
+        """With `node_id`, raises Conflict unless that node is on the host."""
 
     async def add_replica(self, shard: int, node: str) -> dict[str, Any]: ...
     async def remove_replica(self, shard: int, node: str) -> dict[str, Any]: ...

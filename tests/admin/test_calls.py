@@ -18,6 +18,8 @@ admit {"name":"n","node_id":"i","address":"a:1","labels":{"zone":"z"}} {"cluster
 join {"name":"n","node_id":"i","address":"a:1","labels":{}} {"cluster":"c","name":"n"}
 remove_node {"name":"n"} {"removed":"n","node_id":"i"}
 remove_node {"name":"n","node_id":"i"} {"removed":"n","node_id":"i"}
+remove_host {"name":"h"} {"removed":"h","nodes":["n"]}
+remove_host {"name":"h","node_id":"i"} {"removed":"h","nodes":["n"]}
 records {} {"records":"kA=="}
 defrag {"name":"n"} {"name":"n"}
 member_report {"name":"n","path":"/metrics"} {"report":"text"}
@@ -55,6 +57,9 @@ merge_apart {"shard":3,"target":2,"operator":0} {"operator":1}
 drain {"name":"n"} {"draining":"n"}
 undrain {"name":"n"} {"draining":null,"node":"n"}
 drain_progress {"name":"n"} {"draining":true}
+drain {"name":"h","host":true} {"draining":"h"}
+undrain {"name":"h","host":true} {"draining":null}
+drain_progress {"name":"h","host":true} {"draining":true}
 settings {} {"settings":[]}
 set_settings {"changes":{"a":null,"b":0.5,"c":true}} {"settings":[]}
 add_learner {"shard":2,"node":"i","conf":0} {"seen":""}

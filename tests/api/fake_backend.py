@@ -379,16 +379,16 @@ class FakePlacement:
     def __init__(self, admin: FakeAdmin) -> None:
         self._admin = admin
 
-    async def drain(self, name: str) -> dict[str, Any]:
-        self._admin.calls.append(("drain", name))
+    async def drain(self, name: str, *, host: bool = False) -> dict[str, Any]:
+        self._admin.calls.append(("drain host" if host else "drain", name))
         return await self.drain_progress(name)
 
-    async def undrain(self, name: str) -> dict[str, Any]:
+    async def undrain(self, name: str, *, host: bool = False) -> dict[str, Any]:
         self._admin.require_member(name)
-        self._admin.calls.append(("undrain", name))
+        self._admin.calls.append(("undrain host" if host else "undrain", name))
         return {"draining": None}
 
-    async def drain_progress(self, name: str) -> dict[str, Any]:
+    async def drain_progress(self, name: str, *, host: bool = False) -> dict[str, Any]:
         self._admin.require_member(name)
         counts = {"leaders": 1, "replicas": 2, "bytes": 3, "moving": 0}
         blocked = [{"shard": 2, "reason": "no other node"}]
@@ -598,6 +598,10 @@ class FakeAdmin:
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         self.require_member(name)
         return self._done("remove_node", name, *([node_id] if node_id else []))
+
+    async def remove_host(self, name: str, node_id: str | None = None) -> dict[str, Any]:
+        self.require_member(name)
+        return self._done("remove_host", name, *([node_id] if node_id else []))
 
     async def add_replica(self, shard: int, node: str) -> dict[str, Any]:
         return self._on_shard("add_replica", shard, node)

@@ -20,6 +20,7 @@ from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document, route_json
 from kvstore.api.http.identity import AUTHENTICATOR, caller_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
+from kvstore.api.rest.placement import is_host, member_or_host
 from kvstore.base.errors import Invalid, NotFound, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
@@ -171,13 +172,14 @@ class AdminEndpoint:
 
     async def remove_node(self, request: web.Request) -> web.Response:
         query = query_of(request, frozenset({"node_id"}))
-        name = decode_name(segment_of(request, 3), "member")
+        name = member_or_host(request)
         node_id = None
         if "node_id" in query:
             node_id = query["node_id"].decode("ascii", "replace")
             if not _NODE_ID.fullmatch(node_id):
                 raise Invalid("node_id must be 32 hexadecimal digits")
-        return document(request, await self._admin.remove_node(name, node_id))
+        remove = self._admin.remove_host if is_host(request) else self._admin.remove_node
+        return document(request, await remove(name, node_id))
 
     async def transfer(self, request: web.Request) -> web.Response:
         shard = shard_of(request)

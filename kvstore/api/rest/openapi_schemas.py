@@ -458,6 +458,11 @@ def _placement_schemas() -> Json:
                     "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
                 },
             },
+            {
+                "nodes": {"type": "array", "items": _TEXT},
+                "can_stop": {**flag, "description": "Whether every shard keeps a majority if these nodes stop now."},
+                "needed_by": {"type": "array", "items": _COUNT, "description": "Up to ten shards that would not."},
+            },
         ),
         "Settings": _object(
             {

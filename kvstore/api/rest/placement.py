@@ -9,9 +9,10 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
-from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, query_of, segment_of
-from kvstore.base.errors import Invalid
+from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, decode_percent, integer, query_of, segment_of
+from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB
+from kvstore.gossip.member import LABEL_LENGTH_MAX
 from kvstore.service.protocol import Placement
 
 _BODY_BYTES_MAX = 64 * KIB
@@ -36,13 +37,13 @@ class PlacementEndpoint:
         self._bodies = bodies
 
     async def drain(self, request: web.Request) -> web.Response:
-        return document(request, await self._placement.drain(_member_of(request)))
+        return document(request, await self._placement.drain(_name_of(request), host=is_host(request)))
 
     async def undrain(self, request: web.Request) -> web.Response:
-        return document(request, await self._placement.undrain(_member_of(request)))
+        return document(request, await self._placement.undrain(_name_of(request), host=is_host(request)))
 
     async def drain_progress(self, request: web.Request) -> web.Response:
-        return document(request, await self._placement.drain_progress(_member_of(request)))
+        return document(request, await self._placement.drain_progress(_name_of(request), host=is_host(request)))
 
     async def settings(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
@@ -73,6 +74,21 @@ class PlacementEndpoint:
         return document(request, await self._placement.cancel_operator(operator))
 
 
-def _member_of(request: web.Request) -> str:
+def _name_of(request: web.Request) -> str:
     query_of(request, frozenset())
-    return decode_name(segment_of(request, 3), "member")
+    return member_or_host(request)
+
+
+def is_host(request: web.Request) -> bool:
+    """Whether the path is under /v1/hosts instead of /v1/members."""
+    return decode_percent(segment_of(request, 2), "path") == b"hosts"
+
+
+def member_or_host(request: web.Request) -> str:
+    """The name in the path. A host label may be any printable text. Raises NotFound."""
+    if not is_host(request):
+        return decode_name(segment_of(request, 3), "member")
+    host = decode_percent(segment_of(request, 3), "host").decode("utf-8", "replace")
+    if len(host) > LABEL_LENGTH_MAX or not host.isprintable():
+        raise NotFound(f"there is no host {host[:LABEL_LENGTH_MAX]!r}")
+    return host

@@ -17,7 +17,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.base.ids import META_SHARD
-from kvstore.cli.admin.placement import drain, scatter, undrain
+from kvstore.cli.admin.placement import can_stop, drain, host_option, path_of, scatter, undrain
 from kvstore.cli.cluster_status import NodeView, ShardView, node_view, shard_views
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
@@ -398,34 +398,41 @@ async def routes(target: Target) -> None:
 
 @click.group()
 def node() -> None:
-    """Drain, undrain or remove a node."""
+    """Drain, check or remove a node or host."""
 
 
 node.add_command(drain)
 node.add_command(undrain)
+node.add_command(can_stop)
 
 
 @node.command("remove", epilog="\b\nExample:\n  kvctl node remove n2")
 @click.argument("name")
+@host_option
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @kvctl_command
-async def node_remove(target: Target, name: str, yes: bool) -> None:
-    """Permanently remove a node from the cluster.
+async def node_remove(target: Target, name: str, host: bool, yes: bool) -> None:
+    """Permanently remove a node or host from the cluster.
 
     A running node shuts down when it is removed, so drain it first. Its replicas are rebuilt on other members, if any
     are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
     """
+    path = path_of(name, host=host)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         # Pin the node id, so that a delayed request cannot remove a new node with the same name.
         members = _list(await rest.get("/v1/members"), "members")
-        ids = [str(row["node_id"]) for row in members if row.get("name") == name and row.get("state") != "left"]
+        if host:
+            rows = [row for row in members if ((row.get("labels") or {}).get("host") or row.get("name")) == name]
+            ids = [str(row["node_id"]) for row in rows][:1]
+            which = f" ({', '.join(str(row['name']) for row in rows)})" if rows else ""
+        else:
+            ids = [str(row["node_id"]) for row in members if row.get("name") == name and row.get("state") != "left"]
+            which = f" ({ids[0][:ID_DIGITS]})" if len(ids) == 1 else ""
         known = len(ids) == 1  # gossip may also list a former node while the member records are unavailable
         if not yes and sys.stdin.isatty():
-            which = f" ({ids[0][:ID_DIGITS]})" if known else ""
             click.confirm(f"Permanently remove {name}{which}?", abort=True, err=True)
-        path = f"/v1/members/{quote(name, safe='')}" + (f"?node_id={ids[0]}" if known else "")
-        answer = await rest.change("DELETE", path)
-    _done(target, answer, f"removed {name}")
+        answer = await rest.change("DELETE", path + (f"?node_id={ids[0]}" if known else ""))
+    _done(target, answer, f"removed {', '.join(answer['nodes']) or 'nothing' if host else name}")
 
 
 @click.group()

@@ -1,4 +1,4 @@
-"""kvctl's commands on placement: operators, settings, node drain and undrain.
+"""kvctl's commands on placement: operators, settings, node drain, undrain and can-stop.
 
 Invariant: the JSON has the REST API's fields.
 """
@@ -6,6 +6,7 @@ Invariant: the JSON has the REST API's fields.
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -22,6 +23,7 @@ from kvstore.cli.target import NumberRange, Target, kvctl_command, run, target_o
 
 LOOK_SECONDS = 1.0
 CHANGE_SECONDS = 15.0
+TRANSIENT = ("UNAVAILABLE", "NOT_LEADER", "TIMEOUT", "UNREACHABLE")  # as while the placement driver fails over
 
 # ------------------------------------------------------------------------------------------------------- operators
 
@@ -190,8 +192,18 @@ def _value_text(value: Any) -> str:
 # ----------------------------------------------------------------------------------------------------------- drain
 
 
-@click.command(epilog="\b\nExamples:\n  kvctl node drain n2 --wait\n  kvctl node drain n2 --wait --wait-max 600")
+host_option = click.option("--host", is_flag=True, help="NAME is a host label: act on all nodes of that host.")
+
+
+def path_of(name: str, *, host: bool) -> str:
+    if name in ("", ".", ".."):  # not possible as a segment of a URL
+        raise click.UsageError(f"{name!r} is not the name of a {'host' if host else 'node'}")
+    return f"/v1/{'hosts' if host else 'members'}/{quote(name, safe='')}"
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl node drain n2 --wait\n  kvctl node drain --host n2 --wait --wait-max 600")
 @click.argument("name")
+@host_option
 @click.option("--wait", is_flag=True, help="Wait until the node is empty, and show progress.")
 @click.option(
     "--wait-max",
@@ -200,13 +212,13 @@ def _value_text(value: Any) -> str:
     help="Fail after waiting this long and report what blocks the drain, which continues. [default: no limit]",
 )
 @kvctl_command
-async def drain(target: Target, name: str, wait: bool, wait_max: float | None) -> None:
-    """Move all leaders, then all replicas, off a node.
+async def drain(target: Target, name: str, host: bool, wait: bool, wait_max: float | None) -> None:
+    """Move all leaders, then all replicas, off a node or host.
 
     The node remains a member and keeps serving requests, but receives no replicas until `kvctl node undrain`. Clients
     see no errors.
     """
-    path = f"/v1/members/{quote(name, safe='')}/drain"
+    path = f"{path_of(name, host=host)}/drain"
     if wait_max is not None and not wait:
         raise click.UsageError("--wait-max requires --wait")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
@@ -218,7 +230,8 @@ async def drain(target: Target, name: str, wait: bool, wait_max: float | None) -
     elif progress.get("done"):
         click.echo(f"{name} is empty")
     else:
-        click.echo(f"{name} is being drained; kvctl node drain {name} --wait shows the progress")
+        again = f"--host {shlex.quote(name)}" if host else name
+        click.echo(f"{name} is being drained; kvctl node drain {again} --wait shows the progress")
 
 
 async def _watch(
@@ -243,7 +256,7 @@ async def _watch(
         try:
             progress = await rest.get(path)
         except CommandFailed as failed:
-            if failed.code not in ("UNAVAILABLE", "NOT_LEADER", "TIMEOUT", "UNREACHABLE"):
+            if failed.code not in TRANSIENT:
                 raise
             continue
         if not progress.get("draining"):
@@ -271,12 +284,57 @@ def _progress_text(progress: Mapping[str, Any]) -> str:
 
 @click.command(epilog="\b\nExample:\n  kvctl node undrain n2")
 @click.argument("name")
+@host_option
 @kvctl_command
-async def undrain(target: Target, name: str) -> None:
-    """Allow a drained node to receive replicas again."""
+async def undrain(target: Target, name: str, host: bool) -> None:
+    """Allow a drained node or host to receive replicas again."""
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        answer = await rest.change("DELETE", f"/v1/members/{quote(name, safe='')}/drain")
+        answer = await rest.change("DELETE", f"{path_of(name, host=host)}/drain")
     if target.json:
         print_json(answer)
     else:
         click.echo(f"{name} accepts replicas again")
+
+
+@click.command(
+    "can-stop", epilog="\b\nExample:\n  kvctl node can-stop --host n2 --wait-max 60 && systemctl restart kvstore"
+)
+@click.argument("name")
+@host_option
+@click.option("--wait-max", type=NumberRange(min=0), default=0, metavar="SECONDS", help="Keep checking for this long.")
+@kvctl_command
+async def can_stop(target: Target, name: str, host: bool, wait_max: float) -> None:
+    """Check that a node or host can stop now.
+
+    Exits with 0 if every shard would keep a majority, and otherwise with 1. It changes and reserves nothing, so restart
+    one host at a time.
+    """
+    until = time.monotonic() + wait_max
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        while True:
+            try:
+                progress = await rest.get(f"{path_of(name, host=host)}/drain")
+                if progress.get("can_stop"):
+                    break
+                raise _cannot_stop(name, progress)
+            except CommandFailed as failed:
+                if failed.code not in TRANSIENT or time.monotonic() >= until:
+                    raise
+            await asyncio.sleep(LOOK_SECONDS)
+    if target.json:
+        print_json(progress)
+    else:
+        click.echo(f"{', '.join(progress['nodes'])} can stop: every shard keeps a majority")
+
+
+def _cannot_stop(name: str, progress: Mapping[str, Any]) -> CommandFailed:
+    if "can_stop" not in progress:
+        why = "the placement driver is older than 0.4.0 and cannot tell"
+    elif not progress["ready"]:
+        why = _progress_text(progress)
+    elif progress["needed_by"]:
+        why = f"shard {', '.join(map(str, progress['needed_by']))} would have no majority"
+    else:
+        why = f"no report from {', '.join(progress['unheard'])}"
+    hint = "kvctl doctor shows what is down or shares a host"
+    return CommandFailed("UNAVAILABLE", f"do not stop {name}: {why}", hint=hint, fields={"progress": progress})

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from statistics import median_low
@@ -87,6 +88,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _driver,
         _groups,
         _shared_hosts,
+        _host_majorities,
         _versions,
         _security,
     )
@@ -506,6 +508,28 @@ def _shared_hosts(evidence: Evidence) -> Iterator[Finding]:
                 why="a majority of a shard's replicas may be placed on that machine, and fail together",
                 next=["restart them one at a time with the same --labels host=NAME"],
             )
+
+
+def _host_majorities(evidence: Evidence) -> Iterator[Finding]:
+    """Shards with several voters on one host, and no majority without them. Fewer than three hosts leave no choice."""
+    hosts = {node.name: node.row["labels"].get("host") or node.name for node in evidence.observed.nodes.values()}
+    exposed: dict[str, list[ShardSeen]] = {}
+    for shard in evidence.observed.shards:
+        for host, voters in Counter(hosts.get(name, name) for name in shard.voters).items():
+            if voters > 1 and 2 * voters >= len(shard.voters):
+                exposed.setdefault(host, []).append(shard)
+    count = len(set(hosts.values()))
+    for host, shards in sorted(exposed.items()):
+        avoidable = any(count * ((len(shard.voters) - 1) // 2) >= len(shard.voters) for shard in shards)
+        yield Finding(
+            check="host_majority",
+            level=WARNING if avoidable else REMARK,
+            what=f"{_named(shards)} would have no majority without host {host}",
+            why="placement moves the replicas apart once another host is up, has room and is not being drained"
+            if avoidable
+            else f"{counted(count, 'host')} cannot keep these replicas apart",
+            next=["kvctl operators", "kvctl members"] if avoidable else ["kvstore serve --join ...  # on another host"],
+        )
 
 
 def _versions(evidence: Evidence) -> Iterator[Finding]:
