@@ -33,9 +33,9 @@ def page() -> str:
 
 def default_of(setting: Setting) -> str:
     """Format a setting's default as Markdown."""
-    log = {"log-format": LOG_FORMATS[0], "log-level": LOG_LEVELS[1]}
-    if setting.name in log:
-        return f"`{log[setting.name]}`"
+    others = {"log-format": LOG_FORMATS[0], "log-level": LOG_LEVELS[1], "processes": 1}
+    if setting.name in others:
+        return f"`{others[setting.name]}`"
     field = {one.name: one for one in fields(NodeConfig)}[setting.field]
     value = field.default
     if setting.name in ("name", "data"):

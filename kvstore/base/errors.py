@@ -341,5 +341,9 @@ class StartRefused(Exception):
     """The node cannot start. The one-line message gives the cause and the next step."""
 
 
+class NodeRemoved(StartRefused):
+    """The node was a member, and never will be again with this data directory."""
+
+
 class StartedTooEarly(StartRefused):
     """The same command may succeed later, so a supervisor should run it again."""

@@ -185,7 +185,12 @@ class NodeGossip:
             self._take_for_dead(new)
 
     def _learn(self, member: Member, observer: GossipObserver) -> None:
-        """Record the member's name and address, which change only with a higher incarnation."""
+        """Record the member's name, address and host, which change only with a higher incarnation."""
+        host, siblings = member.labels.get("host"), self._environment.siblings
+        if host and host == self._environment.config.labels.get("host"):
+            siblings.add(member.node)
+        else:
+            siblings.discard(member.node)
         addresses = self._environment.addresses
         place = NodeAddress(member.name, member.address)
         if addresses.get(member.node) != place:
@@ -196,6 +201,7 @@ class NodeGossip:
         """Drop the address of a node that has been gone for a day. Its member record, if any, restores it."""
         if not self._transport.connected(node):
             self._environment.addresses.pop(node, None)
+            self._environment.siblings.discard(node)
 
     def _take_for_dead(self, member: Member) -> None:
         if self._transport.connected(member.node):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from kvstore import __version__
-from kvstore.base.errors import DamagedRecord, DuplicateName, KVError, StartRefused
+from kvstore.base.errors import DamagedRecord, DuplicateName, KVError, NodeRemoved, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.gossip.member import MemberState
 from kvstore.host.driver import HostDriver
@@ -81,7 +81,7 @@ class Coordinator:
                 self._on_refused(error)
                 return
             except DuplicateName as error:
-                self._on_refused(StartRefused(f"DUPLICATE_NAME: {error.message}"))
+                self._on_refused(NodeRemoved(f"DUPLICATE_NAME: {error.message}"))
                 return
             except DamagedRecord as error:
                 self._host.on_damage(error)

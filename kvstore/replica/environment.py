@@ -131,6 +131,7 @@ class Environment:
 
     # What the node knows
     addresses: NodeAddresses = field(default_factory=NodeAddresses)  # from node/gossip and the member records
+    siblings: set[str] = field(default_factory=set)  # nodes with this node's host label; from node/gossip
     keyspace_settings: KeyspaceSettings = field(default_factory=KeyspaceSettings)  # replaced by admin/retention
     deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
     disk_full: bool = False  # see node/full_disk

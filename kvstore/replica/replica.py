@@ -523,18 +523,18 @@ class Replica:
 
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
         """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
-        none."""
+        none. Other hosts come first: the nodes of this one probably share its shutdown or its disk."""
         if not self.is_leader:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
         peers = [
-            (progress.match, replica_id)
+            (self.node_of.get(replica_id) not in self.environment.siblings, progress.match, replica_id)
             for replica_id, progress in self.raw.status().progress.items()
             if replica_id in able and progress.is_active
         ]
         if not peers:
             return 0
-        target = max(peers)[1]
+        target = max(peers)[-1]
         try:
             self.raw.transfer_leader(target)
         except RaftError:

@@ -76,7 +76,7 @@ class DataDirectory:
         path = Path(path)
         try:
             make_private_directory(path)
-            lock = _lock(path)
+            lock = lock_directory(path)
         except OSError as error:
             raise StartRefused(f"can't use the directory {path}: {error}") from error
         try:
@@ -97,7 +97,7 @@ class DataDirectory:
         path = Path(path)
         name = LOST_PREFIX + time.strftime("%Y%m%dT%H%M%S") + "-" + secrets.token_hex(2)
         try:
-            lock = _lock(path)
+            lock = lock_directory(path)
             try:
                 with create_private(path / "REASON") as file:
                     file.write(f"{reason}\n".encode(errors="backslashreplace"))
@@ -149,7 +149,8 @@ def holder(path: Path) -> int | None:
     return None
 
 
-def _lock(path: Path) -> int:
+def lock_directory(path: Path) -> int:
+    """Return the descriptor that holds the lock. Raises StartRefused or OSError."""
     descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, FILE_MODE)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

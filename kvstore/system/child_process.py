@@ -1,10 +1,18 @@
-"""Process setup for nodes started by `kvstore dev`, tests and benchmarks."""
+"""Process setup for nodes started by `kvstore serve --processes`, `kvstore dev`, tests and benchmarks.
 
+Invariant: a node from `start_child` ends with its parent. It exits when its standard input closes, and on Linux the
+           kernel also kills it, even if it is paused.
+"""
+
+import asyncio
+import contextlib
 import ctypes
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from typing import BinaryIO
 
+EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # the environment variable that makes a node watch its standard input
 _PR_SET_PDEATHSIG = 1
 
 
@@ -27,3 +35,46 @@ def environment(base: Mapping[str, str]) -> dict[str, str]:
     """The environment for a child node: `base` without the variables that would change the node's defaults."""
     kept = {name: value for name, value in base.items() if not name.startswith("KVSTORE_") and name != "PYTHONOPTIMIZE"}
     return kept | {"PYTHONUNBUFFERED": "1"}
+
+
+async def start_child(
+    command: Sequence[str],
+    *,
+    stdout: BinaryIO | int,
+    stderr: BinaryIO | None = None,
+    variables: Mapping[str, str] | None = None,
+    blocked: Sequence[signal.Signals] = (),
+) -> asyncio.subprocess.Process:
+    """Start a node in a session of its own, which a terminal's signals do not reach. `blocked` signals stay pending
+    until the node unblocks them."""
+    tie = tie_to_parent()
+
+    def in_child() -> None:
+        tie()
+        signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
+
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=stdout,
+        stderr=stderr,
+        env={**environment(os.environ), EXIT_WITH_STDIN: "1", **(variables or {})},
+        start_new_session=True,
+        preexec_fn=in_child,
+    )
+
+
+def signal_child(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
+    """Signal a node that is still running. Only SIGKILL also goes to the helpers in its process group."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            (os.killpg if number == signal.SIGKILL else os.kill)(process.pid, number)
+
+
+def describe_exit(exit_code: int) -> str:
+    if exit_code >= 0:
+        return f"exit code {exit_code}"
+    try:
+        return f"killed by {signal.Signals(-exit_code).name}"
+    except ValueError:
+        return f"killed by signal {-exit_code}"

@@ -159,6 +159,8 @@ async def test_what_is_asked_of_the_placement_driver(api: Served) -> None:
     for method, path, body in (
         ("POST", "/v1/members/n2/drain", None),
         ("DELETE", "/v1/members/n2/drain", None),
+        ("POST", "/v1/hosts/n2/drain", None),
+        ("DELETE", "/v1/hosts/n2/drain", None),
         ("PATCH", "/v1/settings", {"rebalance": False}),
         ("PATCH", "/v1/settings", {"rebalance": None}),
         ("DELETE", "/v1/operators/1", None),
@@ -168,6 +170,8 @@ async def test_what_is_asked_of_the_placement_driver(api: Served) -> None:
     assert api.admin.calls == [
         ("drain", "n2"),
         ("undrain", "n2"),
+        ("drain host", "n2"),
+        ("undrain host", "n2"),
         ("set_settings", {"rebalance": False}),
         ("set_settings", {"rebalance": None}),
         ("cancel_operator", 1),
@@ -179,6 +183,8 @@ async def test_what_is_asked_of_the_placement_driver(api: Served) -> None:
     [
         ("POST", "/v1/members/n9/drain", b"", "NOT_FOUND"),
         ("GET", "/v1/members/n9/drain", b"", "NOT_FOUND"),
+        ("GET", "/v1/hosts/%1b/drain", b"", "NOT_FOUND"),
+        ("DELETE", "/v1/hosts/n2?node_id=n2", b"", "INVALID"),
         ("POST", "/v1/members/n1/drain?wait=1", b"", "INVALID"),
         ("PATCH", "/v1/settings", b"[]", "INVALID"),
         ("PATCH", "/v1/settings", b'{"rebalance": [1]}', "INVALID"),

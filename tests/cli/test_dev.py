@@ -21,8 +21,8 @@ import psutil  # type: ignore[import-untyped]
 import pytest
 
 from kvstore.cli.server import dev_processes
-from kvstore.cli.server.dev_processes import describe_exit, plan_nodes, temporary_data
-from kvstore.system.child_process import environment
+from kvstore.cli.server.dev_processes import plan_nodes, temporary_data
+from kvstore.system.child_process import describe_exit, environment
 from kvstore.testing.ports import PORTS
 
 WAIT_SECONDS = 60.0

@@ -366,12 +366,29 @@ def test_troubles_are_ordered() -> None:
     ]
 
 
+def test_shards_that_depend_on_one_host_are_reported() -> None:
+    def found(hosts, meta):
+        seen = evidence(SampleCluster(nodes=4))
+        names = list(seen.observed.nodes)
+        for node, host in zip(seen.observed.nodes.values(), hosts, strict=True):
+            node.row = {**node.row, "labels": {"host": host}}
+        del seen.observed.shards[1:]
+        seen.observed.shards[0].voters = names[:3]
+        seen.led[1] = {"id": 1, "replicas": [{"node": names[place], "role": "voter"} for place in meta]}
+        return [(one.level, one.what) for one in diagnose(seen) if one.check == "host_majority"]
+
+    assert found("xyzz", meta=(0, 1, 3)) == []
+    assert found("xyzz", meta=(0, 2, 3)) == [(WARNING, "shard 1 would have no majority without host z")]
+    assert found("xxyz", meta=(1, 2, 3)) == [(WARNING, "shard 2 would have no majority without host x")]
+    assert found("xxyy", meta=(0, 1, 2)) == [(REMARK, "2 shards (1, 2) would have no majority without host x")]
+
+
 def test_nodes_on_one_machine_need_a_common_host_label() -> None:
     def found(machines: str, hosts: str) -> list[tuple[str, str]]:
         seen = evidence(SampleCluster(nodes=3))
         for node, machine, host in zip(seen.observed.nodes.values(), machines, hosts, strict=True):
             node.row = {**node.row, "address": f"{machine}:7001", "labels": {} if host == "-" else {"host": host}}
-        return checks(seen)
+        return [one for one in checks(seen) if one[0] != "host_majority"]
 
     assert found("aab", "---") == found("aab", "x--") == found("aab", "xyz") == [("shared_host", REMARK)]
     assert found("aab", "xx-") == found("abc", "---") == found("aaa", "---") == []

@@ -171,3 +171,17 @@ def test_keyspaces_are_created_and_listed() -> None:
         assert ctl.error("keyspaces", "create", "x/y", exit_code=1).startswith("kvctl: INVALID: ")
         assert ctl("keyspaces", "delete", "orders", "--yes").stdout == "keyspace orders deleted\n"
         assert [row["name"] for row in ctl.json("keyspaces")] == ["default"]
+
+
+def test_can_stop_fails_unless_the_driver_says_yes() -> None:
+    progress = {"ready": True, "nodes": ["n2", "n2.2"], "unheard": [], "needed_by": [], "can_stop": False}
+    for answer, says in (
+        (progress | {"needed_by": [1, 7]}, "shard 1, 7 would have no majority"),
+        (progress | {"unheard": ["n3"]}, "no report from n3"),
+        (progress | {"ready": False}, "has just started"),
+        ({"ready": True}, "older than 0.4.0"),
+    ):
+        with recording_server(answer, under="/v1/hosts") as (url, _):
+            assert says in Kvctl(url).error("node", "can-stop", "--host", "n2", exit_code=1)
+    with recording_server(progress | {"can_stop": True}, under="/v1/hosts") as (url, _):
+        assert Kvctl(url)("node", "can-stop", "--host", "n2").stdout.startswith("n2, n2.2 can stop")

@@ -70,7 +70,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "lock job -- true",
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
     ]
-    others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
+    others = ["doctor", "node can-stop n1", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
     others += ["archive follow folder", "rewind --prefix a --to 2020-01-01T00:00:00Z --dry-run"]
     assert {command.split()[0] for command in succeeding + others} >= KVCTL.keys()
     with three_nodes() as cluster:

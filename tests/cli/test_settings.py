@@ -226,6 +226,7 @@ def test_every_field_of_a_node_can_be_set() -> None:
     assert {setting.field for setting in SETTINGS} == {field.name for field in fields(NodeConfig)} | {
         "log_format",
         "log_level",
+        "processes",
     }
 
 

@@ -296,9 +296,7 @@ async def undrain(target: Target, name: str, host: bool) -> None:
         click.echo(f"{name} accepts replicas again")
 
 
-@click.command(
-    "can-stop", epilog="\b\nExample:\n  kvctl node can-stop --host n2 --wait-max 60 && systemctl restart kvstore"
-)
+@click.command("can-stop", epilog="\b\nExample:\n  kvctl node can-stop --host n2 --wait-max 60")
 @click.argument("name")
 @host_option
 @click.option("--wait-max", type=NumberRange(min=0), default=0, metavar="SECONDS", help="Keep checking for this long.")

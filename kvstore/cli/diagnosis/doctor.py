@@ -20,6 +20,7 @@ import click
 
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.base.ids import META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.diagnosis import doctor_recent, doctor_refusals, doctor_workflows
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather
@@ -514,7 +515,11 @@ def _host_majorities(evidence: Evidence) -> Iterator[Finding]:
     """Shards with several voters on one host, and no majority without them. Fewer than three hosts leave no choice."""
     hosts = {node.name: node.row["labels"].get("host") or node.name for node in evidence.observed.nodes.values()}
     exposed: dict[str, list[ShardSeen]] = {}
-    for shard in evidence.observed.shards:
+    shards = evidence.observed.shards
+    if META_SHARD in evidence.led:  # it has no route, so only its leader describes it
+        names = [one["node"] for one in evidence.led[META_SHARD]["replicas"] if one["role"] == "voter"]
+        shards = [ShardSeen(META_SHARD, "", b"", b"", 0, 0, 0, None, voters=names, learners=[]), *shards]
+    for shard in shards:
         for host, voters in Counter(hosts.get(name, name) for name in shard.voters).items():
             if voters > 1 and 2 * voters >= len(shard.voters):
                 exposed.setdefault(host, []).append(shard)

@@ -25,13 +25,13 @@ from kvstore.cli.server.dev_processes import (
     HOST,
     NodeProcess,
     Nodes,
-    describe_exit,
     plan_nodes,
     refuse_busy_ports,
     temporary_data,
 )
 from kvstore.cli.server.dev_security import DevSecurity
 from kvstore.cli.server.dev_view import LiveView, PlainView, View, what_to_try
+from kvstore.system.child_process import describe_exit
 
 POLL_SECONDS = 0.5
 STATUS_SECONDS = 1.0

@@ -1,7 +1,7 @@
 """The processes of `kvstore dev`: one `kvstore serve` per node, each in a process group of its own.
 
 Invariant: when the parent ends, in whatever way, its nodes end too: it stops them itself, and if it dies first,
-           they exit when their standard input closes. On Linux the kernel also kills them, even if they are paused.
+           see system/child_process.
 Invariant: a temporary data folder is removed at the end; one left by a parent that was killed is removed by the next.
 Invariant: no folder is removed under a running node. One that the user restarted in a temporary folder is stopped.
 """
@@ -27,8 +27,7 @@ from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.base.security import is_loopback
 from kvstore.cli.server.dev_security import UNSECURED, DevSecurity
-from kvstore.cli.server.serve import EXIT_WITH_STDIN
-from kvstore.system.child_process import environment, tie_to_parent
+from kvstore.system.child_process import signal_child, start_child
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 HOST = "127.0.0.1"
@@ -68,10 +67,8 @@ class NodeProcess:
         return self.process is not None and self.exit_code is None
 
     def signal(self, number: signal.Signals) -> None:
-        """Signal the node's process group, if it is still running."""
-        if self.running:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, number)
+        if self.process is not None:
+            signal_child(self.process, number)
 
     def last_log_line(self) -> str:
         """The last line of the log."""
@@ -82,15 +79,6 @@ class NodeProcess:
         except OSError:
             return ""
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
-
-
-def describe_exit(exit_code: int) -> str:
-    if exit_code >= 0:
-        return f"exit code {exit_code}"
-    try:
-        return f"killed by {signal.Signals(-exit_code).name}"
-    except ValueError:
-        return f"killed by signal {-exit_code}"
 
 
 def plan_nodes(
@@ -194,15 +182,7 @@ class Nodes:
             make_private_directory(node.log.parent)
             node.log.touch(FILE_MODE)
             with node.log.open("ab") as log:
-                node.process = await asyncio.create_subprocess_exec(
-                    *node.command,
-                    stdin=asyncio.subprocess.PIPE,
-                    stdout=log,
-                    stderr=log,
-                    env=environment(os.environ) | {EXIT_WITH_STDIN: "1"},
-                    start_new_session=True,
-                    preexec_fn=tie_to_parent(),
-                )
+                node.process = await start_child(node.command, stdout=log, stderr=log)
             self._watchers.append(asyncio.create_task(self._watch(node, node.process)))
 
     async def _watch(self, node: NodeProcess, process: asyncio.subprocess.Process) -> None:

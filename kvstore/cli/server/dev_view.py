@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvstore.cli.cluster_status import NodeView, shard_views
 from kvstore.cli.render import duration_text
-from kvstore.cli.server.dev_processes import NodeProcess, describe_exit
+from kvstore.cli.server.dev_processes import NodeProcess
+from kvstore.system.child_process import describe_exit
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

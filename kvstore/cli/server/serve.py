@@ -1,9 +1,9 @@
-"""`kvstore serve`: run one node until it receives a stop signal.
+"""`kvstore serve`: run one node, or a supervisor of several, until it receives a stop signal.
 
 Invariant: configuration and data directory errors are reported in one line on stderr.
 Invariant: SIGHUP reloads the secret file and the TLS files; an invalid file changes nothing.
 Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
-           immediately, which is as safe as a crash.
+           immediately, which is as safe as a crash. A supervised node leaves that to its supervisor.
 Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
 
 Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could not start for a reason that may pass.
@@ -12,6 +12,7 @@ Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could no
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import signal
@@ -25,19 +26,20 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from kvstore.base.errors import StartRefused, StorageFault
+from kvstore.base.errors import KVError, NodeRemoved, StartRefused, StorageFault
 from kvstore.cli.server import logs
 from kvstore.cli.server.root_token_file import reload_root_tokens
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
-from kvstore.cli.server.settings import SETTINGS, ServeSettings, resolve
+from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
+from kvstore.system.child_process import EXIT_WITH_STDIN
 
 if TYPE_CHECKING:
     from kvstore.node import Node
 
 log = logging.getLogger("kvstore.serve")
 
-EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # an environment variable that kvstore dev sets for its nodes
+REGISTER_SECONDS = 0.2
 
 
 def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -71,6 +73,8 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
     "    kvstore serve --name n1 --data /var/lib/kvstore --listen 10.0.0.1:7001 \\\n"
     "      --cluster-secret-file /etc/kvstore/secret \\\n"
     "      --initial-cluster n1=10.0.0.1:7001,n2=10.0.0.2:7001,n3=10.0.0.3:7001\n"
+    "  use more cores: four nodes on this machine, on ports 7001 to 7004\n"
+    "    kvstore serve --name n1 --data ./n1 --processes 4\n"
     "  join an existing cluster\n"
     "    kvstore serve --name n4 --data /var/lib/kvstore --listen 10.0.0.4:7001 \\\n"
     "      --cluster-secret-file /etc/kvstore/secret --join 10.0.0.1:7001",
@@ -84,51 +88,75 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
 )
 @_settings_options
 def serve(config_file: Path | None, **flags: Any) -> None:
-    """Run one node of the store."""
+    """Run one node of the store, or several as one host."""
+    inherited = json.loads(os.environ.pop(SUPERVISED, "null"))
     try:
         if not __debug__:
             raise StartRefused("python -O (PYTHONOPTIMIZE) disables assertions that protect the data: run without it")
         settings = resolve(
-            flags={name.replace("_", "-"): value for name, value in flags.items()},
+            flags=inherited or {name.replace("_", "-"): value for name, value in flags.items()},
             variables=os.environ,
             config_file=config_file,
         )
         logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
-        for warning in settings.warnings:
-            log.warning(warning)
         if os.environ.get(EXIT_WITH_STDIN):
             threading.Thread(target=_exit_with_stdin, name="parent-watch", daemon=True).start()
-        code = _run(settings)
+        code = _run(settings, supervised=True) if inherited else _run_host(settings)
     except StartRefused as refusal:
         from kvstore.storage.os_limits import is_temporary
 
-        click.echo(f"kvstore: {refusal}", err=True)
-        code = os.EX_TEMPFAIL if is_temporary(refusal) else 2  # supervisors do not restart after 2
+        click.echo(f"kvstore: {inherited['name']}: {refusal}" if inherited else f"kvstore: {refusal}", err=True)
+        code = os.EX_TEMPFAIL if is_temporary(refusal) else 2  # systemd does not restart after 2
     sys.exit(code)
 
 
+def _run_host(settings: ServeSettings) -> int:
+    from kvstore.cli.server import host_directory
+
+    config = settings.config
+    if settings.processes > 1:
+        from kvstore.cli.server.host_plan import plan_host
+        from kvstore.cli.server.supervisor import supervise
+
+        plan = plan_host(settings)
+        with host_directory.locked(config.data, name=config.name, processes=settings.processes):
+            return asyncio.run(supervise(plan))
+    if not host_directory.is_divided(config.data):
+        return _run(settings)
+    with host_directory.locked(config.data, name=config.name, processes=1):
+        host_directory.divide(config.data)
+        return _run(replace(settings, config=replace(config, data=host_directory.node_directory(config.data, 1))))
+
+
 def _exit_with_stdin() -> None:
-    """Standard input is a pipe from `kvstore dev`, which closes however that process ends."""
+    """Standard input is a pipe from the parent, which closes however that process ends."""
     while os.read(0, 1_024):
         pass
     os._exit(1)
 
 
-def _run(settings: ServeSettings) -> int:
+def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
     from kvstore.api.http.open_files import prepare_open_files
+    from kvstore.cli.server.host_directory import mark_removed
     from kvstore.storage.os_limits import explain_limit
 
+    for warning in settings.warnings:
+        log.warning(warning)
     prepare_open_files()
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            return runner.run(run_node(settings))
+            return runner.run(run_node(settings, supervised=supervised))
+    except NodeRemoved:
+        if supervised:
+            mark_removed(settings.config.data)
+        raise
     except (OSError, MemoryError, RuntimeError) as error:
         if limit := explain_limit(error, settings.config.data):
             raise StartRefused(limit) from error
         raise
 
 
-async def run_node(settings: ServeSettings) -> int:
+async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
     """Start, serve, stop. Gives the exit code; raises StartRefused."""
     from kvstore.node import Node
     from kvstore.system.collector import Collector
@@ -136,8 +164,8 @@ async def run_node(settings: ServeSettings) -> int:
     node = Node(replace(settings.config, cluster_secrets=with_bom_variants(settings.config.cluster_secrets)))
     asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
     stop = asyncio.Event()
-    _on_signals(stop)
-    if settings.secret_file or settings.root_token_file or settings.config.tls_cert:
+    _on_signals(stop, supervised=supervised)
+    if supervised or settings.secret_file or settings.root_token_file or settings.config.tls_cert:
         _on_hangup(node, settings.secret_file, settings.root_token_file)
     stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
     starting = asyncio.create_task(node.start(), name="start")
@@ -149,7 +177,11 @@ async def run_node(settings: ServeSettings) -> int:
             starting.result()
             Collector(node.metrics).begin()
             log.info("serving", extra={"address": settings.config.advertise_address})
-            await _first_of(stop_requested, node.fatal)
+            async with asyncio.TaskGroup() as tasks:
+                announcing = tasks.create_task(_announce(node)) if supervised else None
+                await _first_of(stop_requested, node.fatal)
+                if announcing is not None:
+                    announcing.cancel()
             if node.fatal.done():
                 await _die(node, settings.config.data)
             await node.stop()
@@ -160,6 +192,19 @@ async def run_node(settings: ServeSettings) -> int:
         return 0
     finally:
         stop_requested.cancel()
+
+
+async def _announce(node: Node) -> None:
+    """Write a line to the supervisor once the member records hold this node's labels."""
+    node_id, labels = node.host.environment.node, dict(node.config.labels)
+    while True:
+        try:
+            await node.admin.join(name=node.name, node_id=node_id, address=node.address, labels=labels)
+        except KVError:
+            await asyncio.sleep(REGISTER_SECONDS)
+        else:
+            click.echo("registered")
+            return
 
 
 async def _first_of(*futures: asyncio.Future[Any]) -> None:
@@ -191,8 +236,10 @@ async def _die(node: Node, data: Path) -> NoReturn:
     os._exit(1)
 
 
-def _on_signals(stop: asyncio.Event) -> None:
+def _on_signals(stop: asyncio.Event, *, supervised: bool) -> None:
     def on_signal(number: signal.Signals) -> None:
+        if stop.is_set() and supervised:
+            return  # a signal to every process of a service arrives twice: directly, and from the supervisor
         if stop.is_set():
             log.warning("second signal: exiting immediately", extra={"signal": number.name})
             logging.shutdown()
@@ -222,3 +269,4 @@ def _on_hangup(node: Node, secret_file: Path | None, root_token_file: Path | Non
         log.info("cluster secret reloaded", extra={"file": str(secret_file), "accepted": len(secrets)})
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_hangup)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # a supervisor starts its nodes with it blocked

@@ -13,7 +13,7 @@ import difflib
 import tomllib
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,8 @@ from kvstore.cli.text_input import decode_text, read_bounded
 _PASTED = {"\xa0": "a non-breaking space", "\u201c": "curly quotes", "```": "a Markdown code fence"}
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")
+PROCESSES_MAX = 64  # every node gossips with and reports to the rest of the cluster
+SUPERVISED = "_KVSTORE_SUPERVISED"  # an environment variable with the settings of a supervisor's node, as JSON
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +42,8 @@ class ServeSettings:
     secret_file: Path | None = None  # to be read again when the secret is changed
     warnings: tuple[str, ...] = ()  # logged at startup
     root_token_file: Path | None = None
+    processes: int = 1
+    values: Mapping[str, Any] = field(default_factory=dict, compare=False)  # as given, by setting name
 
 
 def _text(raw: Any) -> str:
@@ -64,6 +68,13 @@ def _number(raw: Any) -> int:
     except (TypeError, ValueError):
         pass
     raise ValueError(f"{raw!r} is not a whole number")
+
+
+def _processes(raw: Any) -> int:
+    count = _number(raw)
+    if not 1 <= count <= PROCESSES_MAX:
+        raise ValueError(f"must be 1 to {PROCESSES_MAX}")
+    return count
 
 
 def _switch(raw: Any) -> bool:
@@ -143,7 +154,7 @@ class Setting:
     """`name` is the flag without its dashes and, with dashes or underscores, the key in the file."""
 
     name: str
-    field: str  # of NodeConfig, or of ServeSettings for the log's two
+    field: str  # of NodeConfig, or of ServeSettings
     parse: Callable[[Any], Any]
     metavar: str
     help: str
@@ -161,6 +172,9 @@ class Setting:
 SETTINGS = (
     Setting("name", "name", _text, "NAME", "This node's name, unique in the cluster."),
     Setting("data", "data", _path, "DIR", "Data directory; created if missing."),
+    Setting("processes", "processes", _processes, "N",
+            "Run and supervise N nodes as one host, to use more cores: NAME, NAME.2 and so on, with consecutive ports. "
+            "The host label defaults to NAME. [1]"),
     Setting("listen", "listen", _text, "HOST:PORT", "Listen address for clients, peers and metrics. [127.0.0.1:7001]"),
     Setting("advertise", "advertise", _text, "HOST:PORT", "Address for peers and clients to use. [same as --listen]"),
     Setting("etcd-listen", "etcd_listen", _addresses, "HOST:PORT[=KEYSPACE]",
@@ -289,6 +303,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     given = {one.name for one in SETTINGS if flags.get(one.name) is not None or one.variable in variables}
     from_file = read_file(config_file, given) if config_file else {}
     chosen: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     secret_file: Path | None = None
     root_token_file: Path | None = None
     warnings: list[str] = []
@@ -301,6 +316,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
             raw, source = from_file[setting.name], f"{setting.name} in {config_file}"
         else:
             continue
+        values[setting.name] = raw
         try:
             chosen[setting.field] = setting.parse(raw)
             if setting.field == "cluster_secrets":
@@ -317,6 +333,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     if "auth_mode" in chosen and root_token_file is None:
         raise StartRefused("--auth-mode needs --root-token-file; without it, authentication is off")
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
+    processes = chosen.pop("processes", 1)
     if "tls_mode" in chosen and "tls_cert" not in chosen:
         raise StartRefused("--tls-mode needs --tls-cert, --tls-key and --tls-ca")
     _fill_advertise(chosen)
@@ -329,6 +346,8 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
         secret_file=secret_file,
         warnings=tuple(warnings),
         root_token_file=root_token_file,
+        processes=processes,
+        values=values,
     )
 
 

@@ -1,0 +1,222 @@
+"""`kvstore serve --processes`: starts a host's nodes, restarts them and stops them.
+
+Invariant: no node outlives the supervisor (system/child_process).
+Invariant: a node that fails, or refuses to start, never stops the others. The supervisor gives up only when every node
+           has refused or was removed.
+Invariant: a new node starts only after another has registered. Placement then knows that both are on one host, and a
+           second directory with data proves that the host belongs to a cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+
+from kvstore.base.config import NodeConfig
+from kvstore.base.errors import StartRefused
+from kvstore.base.limits import MIB
+from kvstore.cli.server import host_directory
+from kvstore.cli.server.host_plan import HostPlan
+from kvstore.cli.server.settings import SUPERVISED
+from kvstore.gossip.endpoint import bind_datagrams
+from kvstore.node.http import bind_address
+from kvstore.system.child_process import describe_exit, signal_child, start_child
+
+log = logging.getLogger("kvstore.supervisor")
+
+REFUSED = 2  # a node's exit code, and the supervisor's
+RESTART_SECONDS_MIN, RESTART_SECONDS_MAX = 0.5, 30.0
+STABLE_SECONDS = 60.0  # after running for this long, a node is restarted with the shortest delay again
+STOP_SECONDS = 25.0  # then nodes are killed; shorter than the systemd unit's TimeoutStopSec
+RELEASE_SECONDS = 5.0  # for the nodes of a killed supervisor to release their directories
+NODE_MEMORY_BYTES = 720 * MIB  # a busy node's peak: docs/installing.md
+
+
+class State(Enum):
+    WAITING = auto()  # for another node to register
+    ACTIVE = auto()  # running, or about to be restarted
+    GIVEN_UP = auto()  # removed, or refused its last start
+
+
+@dataclass(slots=True)
+class Child:
+    config: NodeConfig
+    start: Callable[[], Awaitable[asyncio.subprocess.Process]]
+    state: State = State.ACTIVE
+    process: asyncio.subprocess.Process | None = None
+
+
+class Supervisor:
+    """Keeps the children running until `request_stop`."""
+
+    def __init__(
+        self,
+        children: Sequence[Child],
+        send: Callable[[asyncio.subprocess.Process, signal.Signals], None] = signal_child,
+    ) -> None:
+        self._children = children
+        self._send = send
+        self._registered = asyncio.Event()
+        self._stop = asyncio.Event()
+        self._exit_code = 0
+
+    def request_stop(self) -> None:
+        """The first request stops the nodes gracefully, and a second one kills them."""
+        self.signal_all(signal.SIGKILL if self._stop.is_set() else signal.SIGTERM)
+        self._stop.set()
+
+    def signal_all(self, number: signal.Signals) -> None:
+        for child in self._children:
+            if child.process is not None:
+                self._send(child.process, number)
+
+    async def run(self) -> int:
+        """Return 0 after a graceful stop, 1 if a node did not stop gracefully, or REFUSED."""
+        for child in self._children[1:]:
+            if not host_directory.has_data(child.config.data):
+                child.state = State.WAITING
+        async with asyncio.TaskGroup() as tasks:
+            keepers = {child.config.name: tasks.create_task(self._keep(child)) for child in self._children}
+            await self._stop.wait()
+            self._registered.set()  # releases the waiting ones
+            await asyncio.wait(keepers.values(), timeout=STOP_SECONDS)
+            if late := [name for name, keeper in keepers.items() if not keeper.done()]:
+                log.error("killing %s: still running after %g s", ", ".join(late), STOP_SECONDS)
+                self.signal_all(signal.SIGKILL)
+        return self._exit_code
+
+    async def _keep(self, child: Child) -> None:
+        loop, name, data = asyncio.get_running_loop(), child.config.name, child.config.data
+        if child.state == State.WAITING:
+            await self._registered.wait()
+        delay = RESTART_SECONDS_MIN
+        while not self._stop.is_set():
+            if host_directory.is_removed(data):
+                log.warning("%s was removed from the cluster: lower --processes, or delete %s and restart", name, data)
+                self._give_up(child)
+                return
+            child.state, began = State.ACTIVE, loop.time()
+            code = await self._run_once(child)
+            if self._stop.is_set():
+                if code not in (0, -signal.SIGTERM):  # a node has no handler while it loads
+                    self._exit_code = self._exit_code or 1
+                return
+            if host_directory.is_removed(data):
+                continue
+            if code == REFUSED:
+                delay = RESTART_SECONDS_MAX
+                self._give_up(child)
+            elif loop.time() - began >= STABLE_SECONDS:
+                delay = RESTART_SECONDS_MIN
+            if not self._stop.is_set():
+                log.error("%s is down (%s); starting it again in %g s", name, describe_exit(code), delay)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stop.wait(), delay)
+            delay = min(2 * delay, RESTART_SECONDS_MAX)
+
+    async def _run_once(self, child: Child) -> int:
+        try:
+            process = await child.start()
+        except OSError as error:
+            log.error("cannot start %s: %s", child.config.name, error)
+            return os.EX_OSERR
+        child.process = process
+        log.info("started %s", child.config.name, extra={"pid": process.pid, "address": child.config.advertise_address})
+        if self._stop.is_set():
+            self._send(process, signal.SIGTERM)
+        assert process.stdout is not None
+        while await process.stdout.read(1_024):  # a node writes to it once, when it has registered
+            self._on_registered()
+        code = await process.wait()
+        child.process = None
+        return code
+
+    def _on_registered(self) -> None:
+        self._registered.set()
+        for child in self._children:
+            if child.state == State.WAITING:
+                child.state = State.ACTIVE
+
+    def _give_up(self, child: Child) -> None:
+        child.state = State.GIVEN_UP
+        if all(one.state != State.ACTIVE for one in self._children):
+            log.error("no node of this host can run")
+            self._exit_code = REFUSED
+            self._stop.set()
+
+
+async def supervise(plan: HostPlan) -> int:
+    """Run the host, whose directory the caller has locked, and return the exit code. Raises StartRefused."""
+    supervisor = Supervisor([Child(node, partial(_start, plan, place)) for place, node in enumerate(plan.nodes)])
+
+    def on_signal(number: signal.Signals) -> None:
+        log.info("stopping", extra={"signal": number.name})
+        supervisor.request_stop()
+
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal, number)
+    loop.add_signal_handler(signal.SIGHUP, supervisor.signal_all, signal.SIGHUP)
+    await _prepare(plan)
+    code = await supervisor.run()
+    log.info("stopped")
+    return code
+
+
+async def _prepare(plan: HostPlan) -> None:
+    root, loop = plan.settings.config.data, asyncio.get_running_loop()
+    until = loop.time() + RELEASE_SECONDS
+    while holders := host_directory.in_use(root):
+        if loop.time() >= until:
+            path, pid = min(holders.items())
+            raise StartRefused(f"the directory {path} is in use by process {pid}: stop it, or choose another --data")
+        await asyncio.sleep(0.05)
+    for node in plan.nodes:
+        if not host_directory.is_removed(node.data):
+            _probe_ports(node)
+    if host_directory.divide(root):
+        log.info("moved the data of %s to %s", plan.nodes[0].name, plan.nodes[0].data)
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for warning in size_warnings(len(plan.nodes), cores=os.cpu_count() or 1, memory_bytes=memory):
+        log.warning(warning)
+
+
+def _probe_ports(node: NodeConfig) -> None:
+    try:
+        for address in (node.listen, *(one.address for one in node.etcd_listeners)):
+            bind_address(address).close()
+        bind_datagrams(node.listen).close()
+    except StartRefused as refusal:
+        raise StartRefused(f"{node.name}: {refusal}") from refusal
+
+
+def size_warnings(processes: int, *, cores: int, memory_bytes: int) -> list[str]:
+    warnings = []
+    if processes > cores:
+        warnings.append(f"--processes {processes} exceeds this machine's {cores} cores, which only adds overhead")
+    if processes * NODE_MEMORY_BYTES > memory_bytes:
+        warnings.append(
+            f"{processes} busy nodes can use {processes * NODE_MEMORY_BYTES // MIB} MiB of memory, but this machine "
+            f"has {memory_bytes // MIB} MiB: lower --processes"
+        )
+    return warnings
+
+
+async def _start(plan: HostPlan, place: int) -> asyncio.subprocess.Process:
+    # Like the supervisor, a node imports from the working directory only under `python -m`.
+    flags = () if getattr(sys.modules["__main__"], "__spec__", None) else ("-P",)
+    return await start_child(
+        (sys.executable, *flags, "-m", "kvstore.cli", "serve", "--name", plan.nodes[place].name),  # the name is for ps
+        stdout=asyncio.subprocess.PIPE,
+        variables={SUPERVISED: json.dumps(plan.values(place), default=str)},
+        blocked=(signal.SIGHUP,),
+    )

@@ -1,0 +1,255 @@
+"""The supervisor of `kvstore serve --processes`: its policy in simulated time, and three real hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from itertools import pairwise
+
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.base.config import NodeConfig
+from kvstore.base.limits import GIB
+from kvstore.cli.server import host_directory
+from kvstore.cli.server.supervisor import STABLE_SECONDS, STOP_SECONDS, Child, Supervisor, size_warnings
+from kvstore.client import Client
+from kvstore.storage.directory import holder
+from kvstore.system.child_process import environment, tie_to_parent
+from kvstore.testing.checked_load import Load
+from kvstore.testing.polling import until
+from kvstore.testing.ports import free_port
+from tests.cli.conftest import Kvctl
+
+
+class FakeNode:
+    """Each start exits at once with the next of `codes`, or raises it. Afterwards it runs until a signal."""
+
+    pid = 1
+
+    def __init__(self, data, *codes, new=False, hangs=False):
+        data.mkdir()
+        if not new:
+            (data / "FORMAT").touch()
+        self.child = Child(NodeConfig(name=data.name, data=data), self.start)
+        self.codes, self.hangs = list(codes), hangs
+        self.starts, self.signals = [], []
+
+    async def start(self):
+        self.starts.append(asyncio.get_running_loop().time())
+        self.stdout = asyncio.StreamReader()
+        if self.codes:
+            self.exit(self.codes.pop(0))
+        return self
+
+    def exit(self, code):
+        if isinstance(code, OSError):
+            raise code
+        self.code = code
+        self.stdout.feed_eof()
+
+    async def wait(self):
+        return self.code
+
+    def send(self, number):
+        self.signals.append(number)
+        if number == signal.SIGKILL or (number == signal.SIGTERM and not self.hangs):
+            self.exit(0 if number == signal.SIGTERM else -number)
+
+    @property
+    def delays(self):
+        return [round(later - earlier, 3) for earlier, later in pairwise(self.starts)]
+
+
+def supervising(*nodes):
+    supervisor = Supervisor([node.child for node in nodes], FakeNode.send)
+    return supervisor, asyncio.ensure_future(supervisor.run())
+
+
+@simulated
+async def test_a_failing_node_is_restarted_with_bounded_backoff_while_the_others_run(tmp_path):
+    healthy = FakeNode(tmp_path / "a")
+    failing = FakeNode(tmp_path / "b", 1, -signal.SIGKILL, 75, 0, OSError("no memory"), 1, 1, 1)
+    refusing = FakeNode(tmp_path / "c", 2, 2)
+    supervisor, running = supervising(healthy, failing, refusing)
+    await asyncio.sleep(100 + STABLE_SECONDS)
+    assert (healthy.delays, failing.delays, refusing.delays) == ([], [0.5, 1, 2, 4, 8, 16, 30, 30], [30, 30])
+    failing.exit(1)
+    await asyncio.sleep(0.6)
+    assert len(failing.starts) == 10
+    supervisor.request_stop()
+    assert await running == 0
+    assert healthy.signals == failing.signals == refusing.signals == [signal.SIGTERM]
+
+
+@simulated
+async def test_a_new_node_waits_until_another_has_registered(tmp_path):
+    first, second = FakeNode(tmp_path / "a", 75, new=True), FakeNode(tmp_path / "b", new=True)
+    supervisor, running = supervising(first, second)
+    await asyncio.sleep(100)
+    assert (len(first.starts), second.starts) == (2, [])
+    first.stdout.feed_data(b"registered\n")
+    await asyncio.sleep(0.1)
+    assert len(second.starts) == 1
+    supervisor.request_stop()
+    assert await running == 0
+
+
+@simulated
+async def test_a_host_whose_first_node_refuses_to_start_exits_with_its_code(tmp_path):
+    first, second = FakeNode(tmp_path / "a", 2, new=True), FakeNode(tmp_path / "b", new=True)
+    assert await supervising(first, second)[1] == 2
+    assert (len(first.starts), second.starts) == (1, [])
+
+
+@simulated
+async def test_a_removed_node_stays_down_and_the_last_one_ends_the_host(tmp_path):
+    nodes = FakeNode(tmp_path / "a"), FakeNode(tmp_path / "b")
+    _, running = supervising(*nodes)
+    for node in nodes:
+        await asyncio.sleep(100)
+        assert not running.done()
+        host_directory.mark_removed(node.child.config.data)
+        node.exit(2)
+    assert await running == 2
+    assert [len(node.starts) for node in nodes] == [1, 1]
+
+
+@pytest.mark.parametrize(("requests", "seconds"), [(1, STOP_SECONDS), (2, 0)])
+@simulated
+async def test_a_node_that_does_not_stop_is_killed(tmp_path, requests, seconds):
+    stuck, resting = FakeNode(tmp_path / "a", hangs=True), FakeNode(tmp_path / "b", 2)
+    supervisor, running = supervising(stuck, resting)
+    await asyncio.sleep(1)
+    began = asyncio.get_running_loop().time()
+    for _ in range(requests):
+        supervisor.request_stop()
+    assert await running == 1
+    assert asyncio.get_running_loop().time() - began == pytest.approx(seconds)
+    assert (stuck.signals, len(resting.starts)) == ([signal.SIGTERM, signal.SIGKILL], 1)
+
+
+def test_too_many_processes_for_the_machine_are_warned_about():
+    assert size_warnings(4, cores=4, memory_bytes=4 * GIB) == []
+    cores, memory = size_warnings(8, cores=4, memory_bytes=4 * GIB)
+    assert "4 cores" in cores
+    assert "5760 MiB" in memory
+
+
+def two_free_ports():
+    while True:
+        port = free_port()
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port + 1)):
+            return port
+
+
+class RealHosts:
+    def __init__(self, folder):
+        self.folder, self.ports, self.processes = folder, {}, {}
+        while len(self.ports) < 3:
+            port = two_free_ports()
+            if all(abs(port - other) > 1 for other in self.ports.values()):
+                self.ports["abc"[len(self.ports)]] = port
+        self.endpoints = [f"http://127.0.0.1:{port}" for port in self.ports.values()]
+        (folder / "secret").write_text("s" * 32)
+
+    def start(self, name, processes=2):
+        founders = ",".join(f"{one}=127.0.0.1:{port}" for one, port in self.ports.items())
+        flags = ["--name", name, "--data", name, "--listen", f"127.0.0.1:{self.ports[name]}", "--gossip-ms", "200"]
+        flags += ["--initial-cluster", founders, "--cluster-secret-file", "secret", "--reserve-bytes", "0"]
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self.processes[name] = subprocess.Popen(
+                [sys.executable, "-m", "kvstore.cli", "serve", *flags],
+                cwd=self.folder,
+                stderr=log,
+                env=environment(os.environ) | {"KVSTORE_PROCESSES": str(processes)},
+                preexec_fn=tie_to_parent(),
+            )
+
+    def pids(self, name):
+        """The nodes that have their directories open."""
+        return host_directory.in_use(self.folder / name)
+
+    def log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    async def exit_code(self, name):
+        return await asyncio.to_thread(self.processes[name].wait, 60)
+
+    async def ctl(self, *arguments):
+        """Repeats the command until it succeeds, since the placement driver may be failing over."""
+        deadline = time.monotonic() + 60
+        while True:
+            run = Kvctl(",".join(self.endpoints))
+            result = await asyncio.to_thread(run, *arguments, "-o", "json", exit_code=None)
+            if result.exit_code == 0:
+                return json.loads(result.stdout)
+            assert time.monotonic() < deadline, result.stderr
+            await asyncio.sleep(0.2)
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    hosts = RealHosts(tmp_path)
+    yield hosts
+    for process in hosts.processes.values():
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.slow
+async def test_three_hosts_keep_writing_through_a_dead_node_a_dead_host_and_a_drain(hosts, tmp_path):
+    async def served(name, times):
+        await until(lambda: hosts.log(name).count("serve: serving") >= times, seconds=90)
+
+    hosts.start("a", processes=1)
+    hosts.start("b")
+    hosts.start("c")
+    await served("a", 1)
+    async with Client(hosts.endpoints, timeout=30) as kv, Load(kv, pause=0.1) as load:
+        await load.accepted(time.monotonic(), seconds=60)
+        hosts.processes["a"].terminate()
+        assert await hosts.exit_code("a") == 0
+        hosts.start("a")
+        for name, times in (("a", 3), ("b", 2), ("c", 2)):
+            await served(name, times)
+
+        os.kill(holder(tmp_path / "b" / "node-1"), signal.SIGKILL)
+        await until(lambda: hosts.log("b").count("started b ") == 2)
+        hosts.processes["b"].send_signal(signal.SIGHUP)  # one of its nodes is still loading
+        await served("b", 3)
+        await until(lambda: all(f" {name} serve: cluster secret reloaded" in hosts.log("b") for name in ("b", "b.2")))
+
+        assert (await hosts.ctl("node", "can-stop", "--host", "c"))["nodes"] == ["c", "c.2"]
+        hosts.processes["c"].kill()
+        await hosts.exit_code("c")
+        await until(lambda: not hosts.pids("c"))
+        hosts.start("c")
+        await load.accepted(time.monotonic(), seconds=60)
+        await served("c", 4)
+
+        await hosts.ctl("node", "can-stop", "--host", "b", "--wait-max", "60")
+        assert (await hosts.ctl("node", "drain", "--host", "b"))["draining"]
+
+        async def leads_nothing():
+            return all(row["leader"] not in (None, "b", "b.2") for row in await hosts.ctl("shards"))
+
+        await until(leads_nothing, seconds=60)
+        for row in await hosts.ctl("shards"):
+            assert {one["node"][0] for one in row["replicas"] if one["role"] == "voter"} == {"a", "b", "c"}
+        assert (await hosts.ctl("node", "remove", "--host", "b"))["nodes"] == ["b", "b.2"]
+        assert await hosts.exit_code("b") == 2
+        assert hosts.log("b").count("was removed from the cluster: lower --processes") == 2
+        await load.accepted(time.monotonic(), seconds=60)
+        await load.check()
+    for name in "ac":
+        hosts.processes[name].terminate()
+    assert [await hosts.exit_code(name) for name in "ac"] == [0, 0]
+    assert not hosts.pids("a")
