@@ -243,8 +243,10 @@ class KeyspaceAdmin:
 
     async def found(self, record: KeyspaceRecord) -> int:
         """Bootstrap every founder, and return how many have a replica. The first founder goes last, because it
-        campaigns immediately."""
+        campaigns immediately. Other founders that are down are skipped, since they would only delay it."""
         first, *others = record.founders
+        down = self._placement_service().down_now()
+        others = [node for node in others if node not in down]
         done = sum(await asyncio.gather(*(self._bootstrap_on(node, record) for node in others)))
         return done + await self._bootstrap_on(first, record)
 

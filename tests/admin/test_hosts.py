@@ -87,7 +87,13 @@ def test_a_host_is_replaced_without_doubling_up(monkeypatch):
         await hosts.ask(lambda admin: admin.placement.set_settings({"dead_after_seconds": 1}))
         await asyncio.sleep(3)
         assert hosts.voters(META_SHARD) == hosts.voters(DEFAULT_SHARD) == "xyz"
+        await hosts.ask(lambda admin: admin.keyspaces.create("new", None))
+        shard = DEFAULT_SHARD + 1
+        await until(lambda: hosts.cluster.leader(shard))
+        assert hosts.voters(shard) == "xyz"
         hosts.cluster.start("n2")
+        await until(lambda: hosts.cluster.machines["n2"].serves)
+        await until(lambda: shard in [row["id"] for row in hosts.cluster.machines["n2"].node.admin.shards()])
         await hosts.until("z", "can_stop")
 
         await hosts.ask(lambda admin: admin.placement.drain("z", host=True))

@@ -9,6 +9,7 @@ import pytest
 from kvstore.base.ids import META_SHARD
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.filters import SHARED_HOST
+from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.model.observed import Health
 from kvstore.placement.model.safety import needs_any
 from kvstore.placement.schedulers.drain import drain, drain_state
@@ -115,6 +116,20 @@ def test_a_host_that_gains_two_more_never_holds_a_majority_again(seed):
             for _ in range(rng.choice((2, 20))):
                 cluster.round()
                 assert all(len({view.nodes[one].host for one in shard.voters}) == 3 for shard in view.shards.values())
+
+
+@pytest.mark.parametrize(
+    ("nodes", "founders"),
+    [
+        ({"down": "ef"}, "ace"),
+        ({"down": "e", "draining": "f"}, "acf"),
+        ({"down": "ab"}, "cea"),
+        ({"down": "cdef"}, "ab"),
+        ({"removed": "ef"}, "abc"),
+    ],
+)
+def test_a_new_keyspace_leaves_room_for_a_host_that_is_out_of_service(nodes, founders):
+    assert "".join(choose_founders(picture("abcdef", hosts="xxyyzz", **nodes), 3)) == founders
 
 
 def test_which_shards_need_a_host():

@@ -399,6 +399,17 @@ def _member_schema() -> Json:
     )
 
 
+_SECONDS_LEFT = {
+    "type": ["number", "null"],
+    "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
+}
+_STOPPING = {
+    "nodes": {"type": "array", "items": _TEXT},
+    "can_stop": {"type": "boolean", "description": "Whether every shard keeps a majority if these nodes stop now."},
+    "needed_by": {"type": "array", "items": _COUNT, "description": "Up to ten shards that would not."},
+}
+
+
 def _placement_schemas() -> Json:
     seconds: Json = {"type": "number", "minimum": 0}
     flag: Json = {"type": "boolean"}
@@ -453,16 +464,9 @@ def _placement_schemas() -> Json:
                 "moving": _COUNT,
                 "blocked": {"type": "array", "items": _object({"shard": _COUNT, "reason": _TEXT})},
                 "unheard": _NOT_REPORTING,
-                "seconds_left": {
-                    "type": ["number", "null"],
-                    "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
-                },
+                "seconds_left": _SECONDS_LEFT,
             },
-            {
-                "nodes": {"type": "array", "items": _TEXT},
-                "can_stop": {**flag, "description": "Whether every shard keeps a majority if these nodes stop now."},
-                "needed_by": {"type": "array", "items": _COUNT, "description": "Up to ten shards that would not."},
-            },
+            _STOPPING,
         ),
         "Settings": _object(
             {

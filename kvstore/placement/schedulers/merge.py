@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace as changed
-from functools import partial
 
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import META_SHARD
@@ -20,7 +19,6 @@ from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
 from kvstore.placement.model.safety import danger
 from kvstore.placement.model.shard_size import merge_bytes
-from kvstore.placement.model.shares import Crowding
 from kvstore.placement.model.view import View
 
 MERGES_MAX = 8
@@ -75,10 +73,6 @@ def _reason(target: ShardView, source: ShardView) -> str:
     return f"together with shard {target.id} it has {size:.1f} MiB and {load} operations per second"
 
 
-def _crowding_with(view: View, shard: ShardView, away: str, to: str) -> Crowding:
-    return crowding_after(view, shard, away=away, to=to)
-
-
 def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str) -> Plan | None:
     """Plan to move the source's replicas to the target's nodes and merge. None if a replica cannot move now."""
     steps: list[Step] = []
@@ -86,7 +80,8 @@ def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str)
     for away in [node for node in source.voters if node not in target.voters]:
         # Stay on the same host if possible, so that no host holds the majority between two moves.
         free = [node for node in target.voters if node not in simulated.voters]
-        to = min(free, key=partial(_crowding_with, view, simulated, away), default=None)
+        crowding = {node: crowding_after(view, simulated, away=away, to=node) for node in free}
+        to = min(free, key=crowding.__getitem__, default=None)
         if to is None or veto(view, source, view.nodes[to]) is not None or not can_send(view, source):
             return None
         plan = replace(view, simulated, away=away, to=to, kind=Kind.MERGE, reason="")
