@@ -35,7 +35,7 @@ Further rules for the driver:
 - With `late_commits`, the commit index waits for the next append or heartbeat. Call `tell_commit` to broadcast it when
   something waits for followers to apply.
 - After `defer_followers`, only the fastest quorum is sent each entry at once (raft/deferral). If one of its members
-  stalls, commits wait for the next tick, unless the driver calls `resume_followers` sooner.
+  stalls, commits wait for up to two ticks, unless the driver calls `resume_followers` sooner.
 - With `shared_rounds`, read rounds collect support epochs (raft/support), which let `shared_read_index` skip later
   rounds. Keep one Support per peer node, call `offer_support` before stepping such a heartbeat, and call
   `withdraw_support` when a replica stops.

@@ -59,6 +59,7 @@ class LeaderState:
         "transfer_target",
         "uncommitted",
         "uncommitted_bytes",
+        "unneeded",
     )
 
     def __init__(self, config: Config, *, first_index: int) -> None:
@@ -69,6 +70,7 @@ class LeaderState:
         self.pending_conf_index = first_index - 1
         self.send_due = True  # some peer may have something to be sent
         self.deferral: Deferral | None = None
+        self.unneeded: list[int] = []  # the peers that lacked the last entry to commit without a deferral
         self.defer_from = first_index  # no deferral starts below this commit index
         self.news_index = 0  # late_commits: announce commits up to here, in a separate message if needed
         self.beat_due = False  # send heartbeats with the next Ready; initially the first append suffices

@@ -2,11 +2,11 @@
 
 The voters that the last commit did not need become *standbys*, which receive entries in batches. The other followers
 receive each entry at once, but learn the commit index once per batch, so they usually only store and acknowledge, and
-apply entries in runs. A batch is released when it is full, at each tick, and when something waits for a follower.
+apply entries in runs. A batch is released when it is full or BATCH_TICKS old, and when something waits for a follower.
 
-Invariant: deferral only delays entries and commit indexes, by at most one tick. It does not affect what is counted.
+Invariant: deferral only delays entries and commit indexes, by at most BATCH_TICKS. It does not affect what is counted.
 Invariant: it ends at a membership change, so an append that holds a change reports the previous one as committed.
-Invariant: it ends after a tick without a commit, so progress does not depend on the driver ending it.
+Invariant: it ends once an entry has waited a whole tick for its commit, so progress does not depend on the driver.
 """
 
 from __future__ import annotations
@@ -17,6 +17,11 @@ from raft.progress import Progress, ProgressState
 BATCH_ENTRIES = 16
 BATCH_BYTES = 16 * 1024
 """Small enough that applying a batch does not hold up a follower's next acknowledgement for long."""
+BATCH_TICKS = 4
+"""On a node with many busy groups, each has only an entry or two per tick."""
+
+TURN_ENTRIES = 64
+"""Entries after which standbys may be chosen again, so that races are a small part of the work."""
 
 RACE_ENTRIES = 3
 """Entries sent to all followers between two deferrals, so that former standbys compete on equal terms."""
@@ -25,19 +30,22 @@ _REPLICATE = ProgressState.REPLICATE
 
 
 class Deferral:
-    __slots__ = ("_bytes", "_index", "_log", "_tick_commit", "commit", "standbys")
+    __slots__ = ("_bytes", "_first", "_idle_ticks", "_index", "_log", "_tick_index", "_ticks", "commit", "standbys")
 
     def __init__(self, log: RaftLog, standbys: list[int]) -> None:
         self.standbys = standbys
         self._log = log
-        self._tick_commit = 0  # the commit index at the last tick
+        self._first = log.last_index
+        self._tick_index = 0  # the last index at the previous tick
+        self._idle_ticks = 0  # in a row, without a proposal
         self.release()
+        self._ticks = log.last_index % BATCH_TICKS  # groups that start together release at different ticks
 
     def release(self) -> None:
         """Let the next appends carry everything up to now."""
         self.commit = self._log.commit  # the commit index that appends carry
         self._index = self._log.last_index  # standbys are due the entries up to here
-        self._bytes = 0
+        self._bytes = self._ticks = 0
 
     @property
     def restart_index(self) -> int:
@@ -46,14 +54,25 @@ class Deferral:
 
     def on_proposed(self, size: int) -> None:
         self._bytes += size
+        self._idle_ticks = 0
         if self._bytes >= BATCH_BYTES or self._log.last_index - self._index >= BATCH_ENTRIES:
             self.release()
 
     def tick(self) -> bool:
-        """Release the batch. Returns False if nothing was committed since the last tick."""
-        self.release()
-        before, self._tick_commit = self._tick_commit, self.commit
-        return self.commit > before
+        """Returns whether that released a batch."""
+        self._tick_index = self._log.last_index
+        self._ticks += 1
+        self._idle_ticks += 1
+        if due := self._ticks >= BATCH_TICKS:
+            self.release()
+        return due
+
+    def is_over(self, *, may_race: bool) -> bool:
+        """Whether the group is stalled or idle, or it is time to choose the standbys again. Ask before `tick`."""
+        log = self._log
+        if log.commit < self._tick_index or self._idle_ticks >= BATCH_TICKS:
+            return True
+        return may_race and log.last_index - self._first >= TURN_ENTRIES
 
     def can_wait(self, standby: Progress, news_index: int) -> bool:
         """Whether the standby is replicating and was sent everything that is due."""

@@ -63,7 +63,7 @@ def start_deferral(core: Core, lead: LeaderState) -> None:
     log = core.log
     if log.commit < lead.defer_from or lead.transfer_target != NO_REPLICA or lead.pending_conf_index > log.applied:
         return
-    standbys = [peer_id for peer_id, one in core.tracker.peers if one.match < log.commit and not one.is_learner]
+    standbys = [peer_id for peer_id, one in core.tracker.peers if peer_id in lead.unneeded and not one.is_learner]
     if standbys:
         lead.deferral = Deferral(log, standbys)
 
@@ -210,10 +210,11 @@ def tick_leader(core: Core) -> None:
     core.election_elapsed += 1
     core.heartbeat_elapsed += 1
     if lead.deferral is not None:
-        lead.send_due = True
-        # Standbys are chosen again after each election timeout, in case they have become the faster followers.
-        if not lead.deferral.tick() or core.election_elapsed >= config.election_ticks:
+        # Standbys are chosen again at an election timeout, in case they have become the faster followers.
+        if lead.deferral.is_over(may_race=core.election_elapsed >= config.election_ticks):
             lead.end_deferral()
+        elif lead.deferral.tick():
+            lead.send_due = True
     if core.election_elapsed >= config.election_ticks:
         core.election_elapsed = 0
         if config.check_quorum and not core.tracker.quorum_active():
@@ -283,6 +284,8 @@ def maybe_commit(core: Core) -> bool:
     if index < lead.first_index or not core.log.commit_to(index):
         return False
     lead.free_uncommitted(index)
+    if lead.deferral is None:  # a busy driver steps the remaining responses before it asks for a deferral
+        lead.unneeded = [peer_id for peer_id, one in core.tracker.peers if one.match < index]
     if not core.config.late_commits:
         lead.send_due = True
     return True

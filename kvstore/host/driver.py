@@ -22,7 +22,7 @@ from typing import Protocol
 from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
 from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
 from kvstore.host.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
-from kvstore.host.commit_piggyback import DELAY_SECONDS
+from kvstore.host.commit_piggyback import PERIOD_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
@@ -252,7 +252,7 @@ class HostDriver:
             self._large_turn = self.environment.long_work.turn(APPLY_TURN)
             self._large_turn.add_done_callback(partial(self._on_large_turn, self.environment.clock.perf()))
         if self.core.commit_piggyback and self._commit_handle is None:
-            self._commit_handle = self._loop.call_later(DELAY_SECONDS, self._broadcast_commits)
+            self._commit_handle = self._loop.call_later(PERIOD_SECONDS, self._broadcast_commits)
         if self._pace_handle is None:
             self._arm_pace_timer()
         if self.core.applier.pending_children:

@@ -3,8 +3,9 @@
 An entry costs much more than an operation in it. So while several operations await their commit, new small writes stay
 staged. They are then proposed together: one entry per shard, one message per peer and one fsync.
 
-A proposal that misses its deadline stops holding writes, and its group sends to all followers at once. Until that group
-commits on time again, nothing waits for it.
+A proposal that misses its deadline stops holding writes, and until its group commits on time again, nothing waits for
+that group. After a grace period the group sends to all followers at once. That period grows with the number of awake
+groups: their commits are usually late for lack of processor time, which sending more would only make worse.
 
 Invariant: a write is held only behind proposals made before it arrived, so for at most LATE_SECONDS_MAX plus timer
            delay. A lone caller is never held, because its previous write has committed.
@@ -25,18 +26,21 @@ LATE_SECONDS_MIN = 0.005
 LATE_SECONDS_PER_GROUP = 0.0003  # iterations take longer, here and on the peers, for each awake group
 LATE_SECONDS_PER_OPERATION = 0.0003  # and for each caller, estimated from the largest recent entry
 LATE_SECONDS_MAX = 0.025
+GRACE_SECONDS_PER_GROUP = 0.0005
+GRACE_SECONDS_MAX = 0.035
 STEADY_COMMITS = 4  # on time in a row, before a group defers its followers' work
 
 _LATE = -1
 
 
 class _Flight(Struct):
-    """A proposal that has neither committed nor missed its deadline."""
+    """A proposal that has neither committed nor used up its grace period."""
 
     replica: Replica
     position: int  # the index of its last entry
     operations: int  # 0 if nothing waits for it
     due: float
+    late: bool = False  # `due` is the end of the grace period
 
 
 class Pacer:
@@ -70,9 +74,14 @@ class Pacer:
         for flight in flights:
             replica = flight.replica
             if replica.raw.commit >= flight.position:
-                self._on_time(replica)
-            elif now >= flight.due:
+                if not flight.late:
+                    self._on_time(replica)
+                continue
+            if now >= flight.due and not flight.late:
                 self._streaks[replica.group] = _LATE
+                flight.late, flight.operations = True, 0
+                flight.due += min(awake * GRACE_SECONDS_PER_GROUP, GRACE_SECONDS_MAX)
+            if now >= flight.due:
                 replica.raw.resume_followers()
                 dirty[replica.group] = replica
             else:

@@ -81,7 +81,21 @@ async def test_what_somebody_waits_for_is_reported_at_once() -> None:
         assert news.on_committed(replica, [write, Entry(term=1, index=2, kind=EntryKind.CONF_CHANGE, data=b"x")])
         (follower, _) = world.others(leader)
         assert not news.on_committed(follower.replica, [Entry(term=1, index=2)])  # it has nobody to tell
+        assert not news.broadcast()  # another append may follow
         assert news.broadcast() == [replica]
         assert not news
         assert not news.broadcast()
     assert replica.group == SHARD
+
+
+@simulated
+async def test_steady_writes_need_no_commit_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.host.pacing.STEADY_COMMITS", 1_000)
+    async with World(**QUIET) as world:
+        leader = await world.leader()
+        await asyncio.sleep(1.0)
+        before = sent(world)
+        for _ in range(20):
+            assert isinstance(await leader.put(b"k", b"v"), Results)
+            await asyncio.sleep(DELAY_SECONDS / 5)
+        assert sent(world) - before == 20 * 4

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raft import ConfChange, ConfChangeKind, ConfChangeSingle, Message, MessageType
-from raft.deferral import BATCH_BYTES, BATCH_ENTRIES
+from raft.deferral import BATCH_BYTES, BATCH_ENTRIES, BATCH_TICKS, TURN_ENTRIES
 
 from .lone import Lone, only
 
@@ -27,7 +27,7 @@ def _commit(leader: Lone, data: bytes = b"x") -> list[Message]:
 @pytest.fixture
 def leader() -> Lone:
     """Leads 2 and the standby 3, which lacks one committed entry."""
-    leader = Lone(late_commits=True)
+    leader = Lone(late_commits=True, spare_heartbeats=True)
     leader.lead_with_commit()
     _commit(leader)
     leader.node.defer_followers()
@@ -48,7 +48,7 @@ def test_a_large_entry_is_not_deferred(leader: Lone) -> None:
 
 
 RELEASES: dict[str, Callable[[Lone], object]] = {
-    "tick": lambda leader: leader.node.tick(leader.now_ms),
+    "tick": lambda leader: [leader.node.tick(leader.now_ms) for _ in range(BATCH_TICKS)],
     "resume": lambda leader: leader.node.resume_followers(),
     "commit wanted": lambda leader: leader.node.tell_commit(),
     "unreachable": lambda leader: leader.node.report_unreachable(2),
@@ -73,9 +73,44 @@ def test_a_read_on_the_standby_does_not_wait_for_the_batch(leader: Lone) -> None
     assert (append.to_id, append.commit, append.entries[-1].index) == (3, reply.index, reply.index)
 
 
-def test_a_tick_without_a_commit_ends_it(leader: Lone) -> None:
-    leader.tick(2)
+def test_a_batch_collects_the_entries_of_several_ticks(leader: Lone) -> None:
+    leader.node.tell_commit()
+    leader.drain()
+    sent = [message for _ in range(2 * BATCH_TICKS) for message in _commit(leader) + leader.tick()]
+    assert _counts(sent, 3) == [BATCH_TICKS] * 2
+
+
+def test_an_idle_group_ends_it(leader: Lone) -> None:
+    leader.tick(BATCH_TICKS + 1)
     assert _counts(_commit(leader), 3) == [1]
+
+
+def test_an_entry_that_waits_a_whole_tick_goes_to_the_standby(leader: Lone) -> None:
+    leader.node.tell_commit()
+    leader.drain()
+    leader.node.propose_many([b"x", b"y"])
+    assert _counts(leader.drain() + leader.tick(), 3) == []
+    assert _counts(leader.tick(), 3) == [2]
+    leader.acknowledge(3)
+    assert leader.node.commit == leader.node.last_index
+
+
+@pytest.mark.parametrize(("per_tick", "races"), [(1, False), (TURN_ENTRIES // 8, True)])
+def test_the_standby_races_again_after_enough_entries(leader: Lone, per_tick: int, races: bool) -> None:
+    for _ in range(leader.config.election_ticks):
+        for _ in range(per_tick):
+            _commit(leader)
+        leader.tick()
+    assert (_counts(_commit(leader), 3) == [1]) == races
+
+
+def test_the_slower_follower_is_deferred_even_if_it_has_responded_since() -> None:
+    leader = Lone(late_commits=True)
+    leader.lead_with_commit()
+    _commit(leader)
+    leader.acknowledge(3)
+    leader.node.defer_followers()
+    assert [one.to_id for one in _commit(leader)] == [2]
 
 
 def test_followers_that_commit_without_the_leaders_disk_are_not_deferred() -> None:
