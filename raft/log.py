@@ -164,7 +164,7 @@ class RaftLog:
             return False
         if entries:
             # Keep matching entries: a stale message must not truncate newer ones.
-            fresh = self._known_count(entries)
+            fresh = self._known_count(entries) if index < self.last_index else 0
             if fresh < len(entries):
                 self.append(entries[fresh:])
         return True
@@ -197,13 +197,8 @@ class RaftLog:
 
     # -- applying
 
-    @property
-    def has_committed(self) -> bool:
-        """Whether `take_committed` would return entries, ignoring its byte limit."""
-        return self.applying < self.commit and self.unstable.snapshot is None
-
     def can_take_committed(self, bytes_max: int) -> bool:
-        return self.has_committed and self._applying_bytes < bytes_max
+        return self.applying < self.commit and self.unstable.snapshot is None and self._applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
         """The next entries to apply, so that at most about bytes_max are handed out and not applied."""

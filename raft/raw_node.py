@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
+from operator import attrgetter
 from random import Random
 
 from raft import election, follower, hibernation, leader
@@ -40,6 +41,7 @@ from raft.types import (
 )
 
 _NORMAL = EntryKind.NORMAL
+_KIND = attrgetter("kind")
 
 
 class RawNode:
@@ -407,15 +409,16 @@ class RawNode:
         later than entries that depend on it (a second membership change).
         """
         core = self._core
-        state = (core.term, core.vote, core.log.commit)
-        handed = self._handed_state
-        commit_due, self._commit_due = self._commit_due, False
-        if state == handed:
-            return None
-        if state[0] == handed[0] and state[1] == handed[1] and snapshot is None and not commit_due:
-            lags = state[2] - handed[2] <= core.config.commit_lag_max
-            if not entries or (lags and not any([entry.kind for entry in entries])):
+        term, vote, commit = self._handed_state
+        if core.term == term and core.vote == vote and snapshot is None and not self._commit_due:
+            if not entries:
                 return None
+            if core.log.commit - commit <= core.config.commit_lag_max and not any(map(_KIND, entries)):
+                return None
+        self._commit_due = False
+        state = (core.term, core.vote, core.log.commit)
+        if state == self._handed_state:
+            return None
         self._handed_state = state
         return HardState(*state)
 

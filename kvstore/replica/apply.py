@@ -56,20 +56,22 @@ class Applier:
         committed, environment, held = replica.committed, replica.environment, False
         try:
             while committed:
-                deleting = replica.state is not None and replica.state.deletion is not None
-                large = deleting or len(committed[0].data) > LARGE_ENTRY_BYTES  # a delete's entries are short but slow
+                entry, state = committed[0], replica.state
+                deleting = state is not None and state.deletion is not None
+                large = deleting or len(entry.data) > LARGE_ENTRY_BYTES  # a delete's entries are short but slow
                 if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
                     environment.work.behind[replica.group] = None
                     break
                 if deleting and _awaits_flush(replica):
                     break
                 began = environment.clock.perf() if large else 0.0
-                if held := not self._apply_entry(replica, committed[0]):
+                if held := not self._apply_entry(replica, entry):
                     break
                 if large and (seconds := environment.clock.perf() - began) > SLOW_ENTRY_SECONDS:
                     environment.large_seconds_left -= seconds
                 replica.raw.applied_to(committed.popleft().index)
-                read_path.follow_locks(replica)
+                if replica.lock_waits.waiters or (state is not None and state.locks.size):
+                    read_path.follow_locks(replica)
         except (AssertionError, DamagedRecord) as error:
             applied = replica.state.applied_index if replica.state else 0
             logger.exception("group %d: apply failed after index %d; stopping the replica", replica.group, applied)

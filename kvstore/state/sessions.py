@@ -238,11 +238,13 @@ class Sessions:
 
     def _raise_low(self, session_id: bytes, session: Session, low: int) -> dict[int, Answer]:
         answers = session.answers
-        dropped = {}
         # Visit the seq range or the results, whichever is shorter.
-        for seq in range(session.low, low) if low - session.low <= len(answers) else [*answers]:
-            if seq < low and seq in answers:
-                dropped[seq] = answers.pop(seq)
+        if low - session.low < len(answers):
+            dropped = {seq: answers.pop(seq) for seq in range(session.low, low) if seq in answers}
+        elif not answers or max(answers) < low:  # the client has seen them all, as it usually has
+            dropped, session.answers = answers, {}
+        else:
+            dropped = {seq: answers.pop(seq) for seq in [*answers] if seq < low}
         session.low = low
         if weights := session.weights:
             for seq in [seq for seq in weights if seq < low]:
