@@ -29,8 +29,7 @@ LATE_SECONDS_MAX = 0.025
 GRACE_SECONDS_PER_GROUP = 0.0005
 GRACE_SECONDS_MAX = 0.035
 STEADY_COMMITS = 4  # on time in a row, before a group defers its followers' work
-
-_LATE = -1
+GRACES_MAX = 3  # in a row, so that a slow follower is soon replaced
 
 
 class _Flight(Struct):
@@ -40,7 +39,7 @@ class _Flight(Struct):
     position: int  # the index of its last entry
     operations: int  # 0 if nothing waits for it
     due: float
-    late: bool = False  # `due` is the end of the grace period
+    grace_until: float | None = None  # set once it is late
 
 
 class Pacer:
@@ -52,7 +51,7 @@ class Pacer:
         self.held: dict[int, Replica] = {}  # by group
         self.is_lone = True  # the latest proposals were single operations, with no other in flight
         self._flights: list[_Flight] = []  # oldest first
-        self._streaks: dict[int, int] = {}  # by group: commits on time in a row, or _LATE
+        self._streaks: dict[int, int] = {}  # by group: commits on time in a row; negative: late ones
         self._largest = 0  # operations in the largest recent entry; decays with each proposal
         self._busy = False
         self._awake = 0  # groups
@@ -74,13 +73,11 @@ class Pacer:
         for flight in flights:
             replica = flight.replica
             if replica.raw.commit >= flight.position:
-                if not flight.late:
+                if flight.grace_until is None:
                     self._on_time(replica)
                 continue
-            if now >= flight.due and not flight.late:
-                self._streaks[replica.group] = _LATE
-                flight.late, flight.operations = True, 0
-                flight.due += min(awake * GRACE_SECONDS_PER_GROUP, GRACE_SECONDS_MAX)
+            if now >= flight.due:
+                self._postpone(flight, now, awake)
             if now >= flight.due:
                 replica.raw.resume_followers()
                 dirty[replica.group] = replica
@@ -93,8 +90,17 @@ class Pacer:
             dirty.update(self.held)
             self.held.clear()
 
+    def _postpone(self, flight: _Flight, now: float, awake: int) -> None:
+        """Spend a late proposal's grace period in steps, because the driver's one timer is never brought forward."""
+        if flight.grace_until is None:
+            group = flight.replica.group
+            self._streaks[group] = streak = min(self._streaks[group], 0) - 1
+            grace = min(awake * GRACE_SECONDS_PER_GROUP, GRACE_SECONDS_MAX) if streak >= -GRACES_MAX else 0.0
+            flight.grace_until, flight.operations = flight.due + grace, 0
+        flight.due = min(flight.grace_until, now + LATE_SECONDS_MIN)
+
     def _on_time(self, replica: Replica) -> None:
-        self._streaks[replica.group] = streak = self._streaks[replica.group] + 1
+        self._streaks[replica.group] = streak = max(self._streaks[replica.group], -1) + 1
         if replica.state is None or replica.state.observer is not None:
             replica.raw.resume_followers()  # watches on their nodes wait for each entry
         elif streak >= STEADY_COMMITS:
@@ -118,5 +124,5 @@ class Pacer:
         load = self._awake * LATE_SECONDS_PER_GROUP + self._largest * LATE_SECONDS_PER_OPERATION
         due = now.perf + min(LATE_SECONDS_MIN + load, LATE_SECONDS_MAX)
         # A full entry that overtakes held writes must not prolong their wait.
-        awaited = self._streaks.setdefault(group, 0) != _LATE and not self._busy
+        awaited = self._streaks.setdefault(group, 0) >= 0 and not self._busy
         self._flights.append(_Flight(replica, replica.raw.last_index, operations if awaited else 0, due))

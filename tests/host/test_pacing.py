@@ -104,12 +104,9 @@ async def test_the_standby_takes_over(fault: str) -> None:
         assert max(later) < pacing.LATE_SECONDS_MIN < first < LATE_SECONDS_MAX
 
 
-@pytest.mark.parametrize(("grace", "resumes"), [(0.0, True), (0.01, False)])
 @simulated
-async def test_a_slightly_late_commit_keeps_the_standby(
-    monkeypatch: pytest.MonkeyPatch, grace: float, resumes: bool
-) -> None:
-    monkeypatch.setattr(pacing, "GRACE_SECONDS_PER_GROUP", grace)
+async def test_a_few_slightly_late_commits_keep_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "GRACE_SECONDS_PER_GROUP", 0.01)
     world = World(**QUIET)
     latency = [0.001]
     for node in world.nodes.values():
@@ -117,9 +114,10 @@ async def test_a_slightly_late_commit_keeps_the_standby(
     async with world:
         leader = await world.leader()
         standby = await find_standby(world, leader)
-        latency[0] = 0.009
-        assert await timed_put(leader) > 1.5 * pacing.LATE_SECONDS_MIN
-        assert (standby.replica.raw.last_index == leader.replica.raw.last_index) == resumes
+        latency[0] = 0.012
+        for late in range(1, pacing.GRACES_MAX + 2):
+            await timed_put(leader)
+            assert (standby.replica.raw.last_index == leader.replica.raw.last_index) == (late > pacing.GRACES_MAX)
 
 
 @simulated
