@@ -14,7 +14,8 @@ import math
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -71,6 +72,7 @@ class Target:
     ca_file: str | None = None
     cert_file: str | None = None
     key_file: str | None = None
+    token: str | None = field(default=None, repr=False)  # the content of a token file that can be read only once
 
     @property
     def json(self) -> bool:
@@ -94,11 +96,25 @@ class Target:
 
     def _build(self, kind: Callable[..., R], **options: Any) -> R:
         files = {name: getattr(self, name) for name in _CREDENTIAL_FILES}
-        token = (os.environ.get("KVCTL_TOKEN") or None) if self.token_file is None else None
+        token = (self.token or os.environ.get("KVCTL_TOKEN") or None) if self.token_file is None else None
         try:
             return kind(self.addresses, token=token, **files, **options)
         except ValueError as error:
             raise CommandFailed("INVALID", str(error), exit_code=failure.USAGE) from None
+
+    def for_children(self) -> Target:
+        """A copy that also works in child processes, which cannot read this one's pipes and descriptors."""
+        copy = replace(self)
+        for name in _CREDENTIAL_FILES:
+            path = getattr(self, name)
+            if path is None or not (path.startswith(("/dev/stdin", "/dev/fd/", "/proc/self/")) or Path(path).is_fifo()):
+                continue
+            if name != "token_file":
+                raise click.UsageError(f"--{name.replace('_', '-')} must be a regular file for several processes")
+            copy.token_file = None
+        if copy.token_file != self.token_file:
+            copy.token = self.credentials.headers()["Authorization"].removeprefix("Bearer ")
+        return copy
 
     def rest(self, *, seconds: float = OPERATION_SECONDS) -> Rest:
         from kvstore.cli.rest import Rest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +48,18 @@ def test_administrative_commands(tls: dict[str, Any]) -> None:
         for command in ("status", "scan"):
             assert "--ca-file" in ctl.error(command, exit_code=1)
             assert "--token-file" in ctl.error(command, *root[:2], exit_code=1)
+
+
+def test_bench_processes_get_tls_and_a_token_from_a_pipe(tls: dict[str, Any]) -> None:
+    with ThreadedCluster(root_tokens=(ROOT,), **tls) as cluster:
+        ctl = Kvctl(cluster.address("n1"))
+        bench = "bench", "--processes=2", "--duration=0.1", "--warmup=0", "--keys=10", "--ca-file=tls_ca"
+        reading, writing = os.pipe()
+        with open(reading), open(writing, "w") as pipe:
+            pipe.write(ROOT)
+            pipe.close()
+            assert ctl.json(*bench, f"--token-file=/dev/fd/{reading}")["errors"] == 0
+        assert "UNAUTHENTICATED" in ctl(*bench, exit_code=1).stderr
 
 
 async def test_a_grant_suffices_and_its_token_rotates(tls: dict[str, Any], tmp_path: Path) -> None:

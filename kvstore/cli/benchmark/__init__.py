@@ -1,4 +1,4 @@
 """`kvctl bench` and its load generator.
 
-Read first: load.
+Read first: load, then generator (one process's share) and processes.
 """

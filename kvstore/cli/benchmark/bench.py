@@ -9,48 +9,36 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import random
 import sys
 import time
-from collections.abc import AsyncIterator
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import VALUE_BYTES_MAX
+from kvstore.cli.benchmark.generator import TICK_SECONDS, Generator, Setup, first_error
 from kvstore.cli.benchmark.histogram import Histogram
-from kvstore.cli.benchmark.load import Load, Tally
-from kvstore.cli.benchmark.workloads import KEY_PREFIX, KIND_NAMES, WORKLOADS, Plan, key_of
+from kvstore.cli.benchmark.load import Tally
+from kvstore.cli.benchmark.processes import ChildGenerator, child_generators
+from kvstore.cli.benchmark.workloads import KEY_PREFIX, KIND_NAMES, WORKLOADS, key_of
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import error_console, note, print_json, print_table
 from kvstore.cli.target import NumberRange, Target, kvctl_command
-from kvstore.cli.transfer.bulk import put_all
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-TICK_SECONDS = 0.5  # of the live view
-LOAD_CHUNK = 1_000
-LOAD_FRAMES_MAX = 8
+PROCESSES_MAX = 256  # each takes a core and some tens of MiB
 REMOVERS = 8  # each delete-range removes 1,000 keys per round trip, so run several
 TABLE_FIGURES = ("p50", "p90", "p99", "p99_9", "max")
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Setup:
-    """The benchmark's parameters, included in the report. Times are in seconds."""
-
-    workload: str
-    distribution: str
-    clients: int
-    duration: float
-    warmup: float
-    value_size: int
-    keys: int
-    seed: int
+T = TypeVar("T")
+Generators = Sequence[Generator | ChildGenerator]
 
 
 @click.command(
@@ -58,6 +46,7 @@ class Setup:
     + "\n".join(f"  {workload.name:<8} {workload.about} ({workload.distribution})" for workload in WORKLOADS.values())
     + "\n\n\b\nExamples:\n"
     "  kvctl bench --workload put --clients 256 --duration 10\n"
+    "  kvctl bench --workload get --clients 1024 --processes 4\n"
     "  kvctl bench --workload ycsb-a --keys 1000000 --value-size 1024 -o json",
 )
 @click.option(
@@ -73,6 +62,14 @@ class Setup:
     default=64,
     show_default=True,
     help="Number of concurrent callers, each with one operation in flight.",
+)
+@click.option(
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Divide the callers among this many processes. One process uses at most one core.",
 )
 @click.option(
     "--duration",
@@ -121,13 +118,16 @@ async def bench(
     """Measure throughput and latency."""
     chosen = WORKLOADS[workload]
     setup = Setup(workload=workload, distribution=distribution or chosen.distribution, **numbers)
-    rng = random.Random(setup.seed)
+    if setup.processes > setup.clients:
+        raise click.UsageError("--processes cannot exceed --clients, which counts the callers of all processes")
+    if setup.processes > 1:
+        target = target.for_children()
     async with target.client() as client:
-        plan = Plan(chosen, setup.keys, setup.distribution, rng)
         try:
-            if load and chosen.needs_data:
-                await _load_keys(client, setup, rng)
-            tally = await _measure(client, plan, setup, rng)
+            async with _generators(target, client, setup) as generators:
+                if load and chosen.needs_data:
+                    await _load_keys(generators, setup)
+                tally = await _measure(generators, setup)
         finally:
             if not keep:
                 await _remove_keys(client, setup)
@@ -137,38 +137,32 @@ async def bench(
         _print_report(setup, tally)
 
 
-async def _load_keys(client: Client, setup: Setup, rng: random.Random) -> None:
-    value = rng.randbytes(setup.value_size)
-    chunk = max(1, min(LOAD_CHUNK, 512 * 1024 // max(setup.value_size, 1)))
-    window = asyncio.Semaphore(LOAD_FRAMES_MAX)
-    with Progress("loading", total_keys=setup.keys) as progress:
-
-        async def put(first: int, last: int) -> None:
-            try:
-                await put_all(client, [(key_of(number), value) for number in range(first, last)])
-                progress.advance(keys=last - first, position=0)
-            finally:
-                window.release()
-
-        async with _kv_errors(), asyncio.TaskGroup() as group:
-            for first in range(0, setup.keys, chunk):
-                await window.acquire()
-                group.create_task(put(first, min(first + chunk, setup.keys)))
-
-
 @contextlib.asynccontextmanager
-async def _kv_errors() -> AsyncIterator[None]:
-    """Unwrap an exception group and raise its first KVError."""
-    try:
-        yield
-    except* KVError as group:
-        first: BaseException = group
-        while isinstance(first, BaseExceptionGroup):
-            first = first.exceptions[0]
-        error = first
-    else:
+async def _generators(target: Target, client: Client, setup: Setup) -> AsyncIterator[Generators]:
+    if setup.processes > 1:
+        async with child_generators(target, setup) as children:
+            yield children
         return
-    raise error
+    generator = Generator(client, setup)
+    try:
+        yield [generator]
+    finally:
+        await generator.stop()
+
+
+async def _together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    with first_error():
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(call) for call in calls]
+    return [task.result() for task in tasks]
+
+
+async def _load_keys(generators: Generators, setup: Setup) -> None:
+    loaded = 0
+    with Progress("loading", total_keys=setup.keys) as progress:
+        while loaded < setup.keys:
+            before, loaded = loaded, sum(await _together(one.preload() for one in generators))
+            progress.advance(keys=loaded - before, position=0)
 
 
 async def _remove_keys(client: Client, setup: Setup) -> None:
@@ -178,9 +172,7 @@ async def _remove_keys(client: Client, setup: Setup) -> None:
     bounds = [key_of(setup.keys * part // REMOVERS) for part in range(REMOVERS + 1)]
     by_hand = f"remove them with kvctl delete-range --prefix {KEY_PREFIX.decode()}"
     try:
-        async with _kv_errors(), asyncio.TaskGroup() as group:
-            for start, end in itertools.pairwise(bounds):
-                group.create_task(client.delete_range(start, end))
+        await _together(client.delete_range(start, end) for start, end in itertools.pairwise(bounds))
         await client.delete_range(prefix=KEY_PREFIX)
     except KVError as error:
         note(f"kvctl: benchmark keys were not deleted: {error.message}; {by_hand}")
@@ -189,26 +181,21 @@ async def _remove_keys(client: Client, setup: Setup) -> None:
         raise
 
 
-async def _measure(client: Client, plan: Plan, setup: Setup, rng: random.Random) -> Tally:
+async def _measure(generators: Generators, setup: Setup) -> Tally:
     """Run the load and return the counts, excluding the warm-up."""
-    load = Load(client, plan, clients=setup.clients, value_size=setup.value_size, rng=rng)
-    running = asyncio.create_task(load.run())
-    live = Live(setup) if sys.stderr.isatty() else None
-    try:
-        await asyncio.wait([running], timeout=setup.warmup)
-        load.begin_interval()
-        end = time.perf_counter() + setup.duration
-        while not running.done() and (left := end - time.perf_counter()) > 0:
-            await asyncio.wait([running], timeout=min(left, TICK_SECONDS))
-            if live:
-                live.show(load.tally)
-        tally = load.begin_interval()
-    finally:
-        if live:
-            live.close()
-        load.stop()
-        await running
-    return tally
+
+    async def interval(seconds: float, live: Live | None) -> Tally:
+        end = time.perf_counter() + seconds
+        while (left := end - time.perf_counter()) > 0:
+            so_far = await _together(one.observe(min(left, TICK_SECONDS)) for one in generators)
+            if live and time.perf_counter() < end:
+                live.show(Tally.merged(so_far))
+        return Tally.merged(await _together(one.begin_interval() for one in generators))
+
+    await _together(one.start() for one in generators)
+    await interval(setup.warmup, None)
+    with contextlib.closing(Live(setup)) if sys.stderr.isatty() else contextlib.nullcontext() as live:
+        return await interval(setup.duration, live)
 
 
 class Live:
@@ -231,7 +218,7 @@ class Live:
         rate = tick.count / max(now - self._before_at, 1e-9)
         errors = sum(tally.errors.values())
         self._live.update(
-            f"{self._setup.workload}  {now - tally.begun:4.0f} / {self._setup.duration:.0f} s   "
+            f"{self._setup.workload}  {tally.seconds:4.0f} / {self._setup.duration:.0f} s   "
             f"[bold]{rate:>9,.0f}[/] ops/s   "
             f"p50 {tick.percentile(50) / 1e6:.2f} ms   p99 {tick.percentile(99) / 1e6:.2f} ms   errors {errors}",
             refresh=True,
@@ -273,8 +260,9 @@ def report(setup: Setup, tally: Tally) -> dict[str, Any]:
 
 def _print_report(setup: Setup, tally: Tally) -> None:
     figures = report(setup, tally)
+    where = f" in {setup.processes} processes" if setup.processes > 1 else ""
     click.echo(
-        f"{setup.workload}: {setup.clients} callers, {setup.keys:,} keys ({setup.distribution}), "
+        f"{setup.workload}: {setup.clients} callers{where}, {setup.keys:,} keys ({setup.distribution}), "
         f"values of {setup.value_size} bytes, {tally.seconds:.1f} s"
     )
     click.echo(f"{figures['ops_per_second']:,.0f} operations a second, {figures['errors']} errors")

@@ -4,7 +4,7 @@ The loop is closed, so a stall appears as a few high latencies and lower through
 
 Invariant: an operation counts in the interval in which it completes. Latency covers the whole client call and is
            recorded only on success.
-Invariant: callers share one client, so their operations are batched as in a real service.
+Invariant: the callers of a process share one client, so their operations are batched as in a real service.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -36,6 +36,17 @@ class Tally:
     errors: Counter[str] = field(default_factory=Counter)
     begun: float = 0.0
     ended: float = 0.0
+
+    @classmethod
+    def merged(cls, parts: Sequence[Tally]) -> Tally:
+        """The sum of simultaneous intervals. It has their mean length, because processes need not share a clock."""
+        whole = cls(ended=sum(part.seconds for part in parts) / len(parts))
+        for part in parts:
+            whole.errors += part.errors
+            for kind, histogram in part.latencies.items():
+                if histogram.count:
+                    whole.latencies[kind].add(histogram)
+        return whole
 
     @property
     def operations(self) -> int:
