@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import field_tag, varint
-from kvstore.api.etcd.convert import key_value
+from kvstore.api.etcd.convert import encode_key_value
 from kvstore.api.etcd.rpc import Message
 from kvstore.base.limits import KIB
 from kvstore.base.long_work import Slices
@@ -43,7 +43,7 @@ def _varints() -> tuple[list[bytes], list[bytes], list[bytes]]:
 
 
 def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field: str = "kvs") -> bytes:
-    """One of the parts of a Composed. Writing the usual record by hand takes a third as long as building a message."""
+    """One of the parts of a Composed. The usual record is written from tables, without a call for each number."""
     tag, (short, low, high), join = field_tag(kind, field), _varints(), b"".join
     output: list[bytes] = []
     for item in items:
@@ -65,7 +65,7 @@ def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field
             else:
                 output += (tag, short[len(head) + size], head, value)
         except IndexError:  # a number is beyond the tables
-            data = key_value(item).SerializeToString()
+            data = encode_key_value(item)
             output += (tag, varint(len(data)), data)
     return join(output)
 
