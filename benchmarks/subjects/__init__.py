@@ -39,21 +39,21 @@ class Subject:
 
 
 SUBJECTS = {
-    "native": Subject(throughput.native, 100, "puts and gets beside etcd", uses_etcd=True),
+    "native": Subject(throughput.native, 105, "puts and gets beside etcd", uses_etcd=True),
     "etcd-api": Subject(
         etcd_api.measure, 165, "the same gRPC requests to both stores", uses_etcd=True, uses_h2load=True
     ),
-    "scale": Subject(throughput.scale, 115, "more shards, nodes and clients"),
+    "scale": Subject(throughput.scale, 125, "more shards, nodes and clients"),
     "nodes": Subject(nodes.measure, 85, "a model of scaling out, and forwarded requests", uses_h2load=True),
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
     "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
     "overload": Subject(overload.measure, 50, "ten times capacity"),
-    "security": Subject(throughput.security, 55, "TLS and authentication"),
+    "security": Subject(throughput.security, 60, "TLS and authentication"),
     "watches": Subject(watches.measure, 45, "latency, fan-out, memory and mass expiry", uses_etcd=True),
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
-    "limits": Subject(limits.measure, 300, "100,000 workflow runs that wait for a limit"),
+    "limits": Subject(limits.measure, 230, "100,000 workflow runs that wait for a limit"),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
     "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
