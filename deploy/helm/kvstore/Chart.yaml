@@ -1,0 +1,7 @@
+apiVersion: v2
+name: kvstore
+description: A sharded, strongly consistent key-value store, with TLS and authentication
+type: application
+version: 0.4.0
+appVersion: 0.4.0
+kubeVersion: ">=1.28.0-0"

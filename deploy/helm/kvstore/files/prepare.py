@@ -1,0 +1,60 @@
+"""Prepares a running cluster for fewer pods or a larger disruption budget. It can be repeated after a failure.
+
+Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONES_MIN DRAIN_SECONDS. ZONES_MIN is 0 if zones are not required.
+
+Invariant: no node is removed until all that are leaving are empty.
+"""
+
+import json
+import re
+import subprocess
+import sys
+import time
+from collections import Counter
+
+
+def kvctl(*words, advice=""):
+    done = subprocess.run(["kvctl", "-o", "json", *words], stdout=subprocess.PIPE, check=False)
+    if done.returncode:
+        sys.exit(f"kvctl {' '.join(words)} failed. {advice}")
+    return json.loads(done.stdout)
+
+
+def is_leaving(member):
+    found = re.fullmatch(rf"{name}-(\d+)", member["name"])
+    return found is not None and int(found[1]) >= replicas
+
+
+name = sys.argv[1]
+replicas, unavailable, zones_min, drain_seconds = map(int, sys.argv[2:])
+members = kvctl("members")
+leaving = [member["name"] for member in members if is_leaving(member)]
+
+if unavailable > 1:
+    for shard in kvctl("shards"):
+        voters = sum(replica["role"] == "voter" for replica in shard["replicas"])
+        if voters <= 2 * unavailable:
+            sys.exit(
+                f"shard {shard['id']} has {voters} voters, too few for maxUnavailable={unavailable}: "
+                "raise its replication factor first, and wait for the new replicas"
+            )
+
+if leaving and zones_min:
+    # Volumes tie pods to their zones, so a pod that restarts in an overfull zone could not be scheduled again.
+    zones = Counter({zone: 0 for member in members if (zone := (member["labels"] or {}).get("zone"))})
+    zones.update((member["labels"] or {}).get("zone", "") for member in members if not is_leaving(member))
+    if len(+zones) < zones_min or max(zones.values()) - min(zones.values()) > 1:
+        sys.exit(
+            f"the remaining nodes would not be spread evenly over {zones_min} zones: {dict(sorted(zones.items()))}. "
+            "Choose another number of replicas, or set zones.required=false"
+        )
+
+advice = f"Repeat the upgrade, or cancel it with kvctl node undrain for each of: {' '.join(leaving)}"
+deadline = time.monotonic() + drain_seconds
+for node in leaving:  # all first, so that no replica moves to a node that is also leaving
+    kvctl("node", "drain", node, advice=advice)
+for node in leaving:
+    kvctl("node", "drain", node, "--wait", f"--wait-max={max(1, deadline - time.monotonic()):.0f}", advice=advice)
+for node in leaving:
+    kvctl("node", "remove", node, "--yes", advice="Repeat the upgrade.")
+    print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)

@@ -1,0 +1,44 @@
+{{- /* Rules between values. values.schema.json checks each value alone. */}}
+{{- $name := include "kvstore.name" . }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$" $name) }}
+  {{- fail (printf "%q cannot name a Service and its pods: set name to at most 40 lowercase letters, digits and hyphens, starting with a letter" $name) }}
+{{- end }}
+
+{{- $factor := int (.Values.replicationFactor | default 3) }}
+{{- if gt $factor (int .Values.replicas) }}
+  {{- fail (printf "replicationFactor=%d needs at least %d replicas" $factor $factor) }}
+{{- end }}
+{{- if le $factor (mul 2 .Values.maxUnavailable) }}
+  {{- fail (printf "maxUnavailable=2 would cost a shard of %d replicas its majority: set replicationFactor to 5 or 7" $factor) }}
+{{- end }}
+
+{{- if and (eq .Values.zones.source "pod") (ne .Values.zones.label "topology.kubernetes.io/zone") }}
+  {{- fail "zones.source=pod works only with zones.label=topology.kubernetes.io/zone, which Kubernetes copies to pods" }}
+{{- end }}
+{{- if hasKey .Values.podLabels "app.kubernetes.io/name" }}
+  {{- fail "podLabels cannot set app.kubernetes.io/name, which selects the pods" }}
+{{- end }}
+{{- if hasKey .Values.podLabels .Values.zones.label }}
+  {{- fail (printf "podLabels cannot set %s, which comes from the pod's Node" .Values.zones.label) }}
+{{- end }}
+
+{{- $taken := list "https" "gossip" (int .Values.port) }}
+{{- range .Values.etcd.listeners }}
+  {{- range list .name (int .port) }}
+    {{- if has . $taken }}{{ fail (printf "etcd.listeners: the port or port name %v is used twice" .) }}{{ end }}
+    {{- $taken = append $taken . }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.archive }}
+  {{- if and .enabled (ne 1 (len (compact (list .volume.size .volume.existingClaim .s3.url)))) }}
+    {{- fail "archive: set exactly one of volume.size, volume.existingClaim and s3.url" }}
+  {{- end }}
+  {{- if and .enabled .s3.url (ne 1 (len (compact (list .s3.credentialsSecret .s3.serviceAccountName .s3.instanceRole)))) }}
+    {{- fail "archive.s3: set exactly one of credentialsSecret, serviceAccountName and instanceRole" }}
+  {{- end }}
+{{- end }}
+
+{{- if and .Values.monitoring.podMonitor.enabled (not .Values.monitoring.podMonitor.tokenSecret) }}
+  {{- fail "monitoring.podMonitor.tokenSecret is required: metrics need a token with the monitor role" }}
+{{- end }}

@@ -1,0 +1,17 @@
+{{- $name := include "kvstore.name" . }}
+{{- $replicas := int .Values.replicas }}
+{{- $unavailable := int .Values.maxUnavailable }}
+{{- /* Only these two changes wait for the cluster, so that any other upgrade can repair one that is down. */}}
+{{- $shrinks := gt (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int) $replicas }}
+{{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
+{{- if or $shrinks $loosens }}
+{{- $zones := ternary 3 0 (and .Values.zones.required (ne .Values.zones.source "none")) }}
+{{- $command := list "python3" "-c" (.Files.Get "files/prepare.py") $name $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) }}
+{{- /* pre-install is for a release that takes over an existing StatefulSet. */}}
+{{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" "pre-install,pre-upgrade" "retries" 0 "command" (toStrings $command)) }}
+{{- end }}
+{{- with .Values.replicationFactor }}
+---
+{{- $command := list "kvctl" "settings" "set" (printf "replication_factor=%d" (int .)) }}
+{{ include "kvstore.job" (dict "root" $ "suffix" "configure" "hook" "post-install,post-upgrade" "retries" 10 "command" $command) }}
+{{- end }}

@@ -1,0 +1,181 @@
+{{- /* Invariant: serviceName, podManagementPolicy, the selector and the claim template equal those of the 0.3.0 manifest,
+because they are immutable. So do the nodes' names, addresses and data directory. */}}
+{{- $name := include "kvstore.name" . }}
+{{- $zones := .Values.zones }}
+{{- $founders := list }}
+{{- range $i, $address := splitList "," (include "kvstore.seeds" .) }}
+  {{- $founders = append $founders (printf "%s-%d=%s" $name $i $address) }}
+{{- end }}
+{{- $etcd := list }}
+{{- range .Values.etcd.listeners }}
+  {{- $etcd = append $etcd (printf "0.0.0.0:%d=%s" (int .port) (.keyspace | default "") | trimSuffix "=") }}
+{{- end }}
+{{- $tls := ternary "/etc/kvstore" "/etc/kvstore-tls" (empty .Values.tls.secretName) }}
+{{- $pair := ternary "node" "tls" (empty .Values.tls.secretName) }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote $name }}
+  labels: { {{- include "kvstore.label" . -}} }
+spec:
+  serviceName: {{ quote $name }}
+  replicas: {{ .Values.replicas }}
+  podManagementPolicy: Parallel  # the first pod cannot become ready alone
+  minReadySeconds: 10  # lets a restarted node catch up before the next one stops
+  selector:
+    matchLabels: { {{- include "kvstore.label" . -}} }
+  template:
+    metadata:
+      labels:
+        {{- include "kvstore.label" . | nindent 8 }}
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "kvstore.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: { {{- include "kvstore.label" . -}} }
+        {{- if ne $zones.source "none" }}
+        - maxSkew: 1
+          topologyKey: {{ quote $zones.label }}
+          {{- if $zones.required }}
+          whenUnsatisfiable: DoNotSchedule
+          minDomains: 3  # of two zones, one holds a majority
+          {{- else }}
+          whenUnsatisfiable: ScheduleAnyway
+          {{- end }}
+          labelSelector:
+            matchLabels: { {{- include "kvstore.label" . -}} }
+        {{- end }}
+      {{- if eq $zones.source "node" }}
+      serviceAccountName: {{ quote $name }}
+      initContainers:
+        - name: zone
+          {{- include "kvstore.container" . | nindent 10 }}
+          command:
+            - python3
+            - -c
+            - | {{- .Files.Get "files/read_zone.py" | trim | nindent 14 }}
+          args: ["$(HOST)", {{ quote $zones.label }}, /run/kubernetes, /run/zone/name]
+          env:
+            - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: kubernetes, mountPath: /run/kubernetes, readOnly: true}
+            - {name: zone, mountPath: /run/zone}
+      {{- end }}
+      containers:
+        - name: kvstore
+          {{- include "kvstore.container" . | nindent 10 }}
+          command:
+            - sh
+            - -c
+            - |
+              {{- if ne $zones.source "none" }}
+              read -r zone < /run/zone/name
+              if [ -z "$zone" ]; then
+                echo "this pod has no label {{ $zones.label }}: see zones.source in the chart's values" >&2
+                exit 2
+              fi
+              export KVSTORE_LABELS="zone=$zone,$KVSTORE_LABELS"
+              {{- end }}
+              case $KVSTORE_NAME in
+                {{ $name }}-[012]) exec kvstore serve --initial-cluster "$FOUNDERS" ;;
+                *) exec kvstore serve --join "$SEEDS" ;;
+              esac
+          env:
+            - {name: KVSTORE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- include "kvstore.domain" . | nindent 12 }}
+            - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: FOUNDERS, value: {{ join "," $founders | quote }}}
+            - {name: SEEDS, value: {{ include "kvstore.seeds" . | quote }}}
+            - {name: KVSTORE_LISTEN, value: "0.0.0.0:{{ .Values.port }}"}
+            - {name: KVSTORE_ADVERTISE, value: "$(KVSTORE_NAME).$(DOMAIN):{{ .Values.port }}"}
+            {{- with $etcd }}
+            - {name: KVSTORE_ETCD_LISTEN, value: {{ join "," . | quote }}}
+            {{- end }}
+            - {name: KVSTORE_LABELS, value: "host=$(HOST)"}
+            - {name: KVSTORE_DATA, value: /var/lib/kvstore/data}
+            - {name: KVSTORE_CLUSTER_SECRET_FILE, value: /etc/kvstore/cluster}
+            - {name: KVSTORE_ROOT_TOKEN_FILE, value: /etc/kvstore/root-token}
+            - {name: KVSTORE_TLS_CA, value: {{ $tls }}/ca.crt}
+            - {name: KVSTORE_TLS_CERT, value: {{ $tls }}/{{ $pair }}.crt}
+            - {name: KVSTORE_TLS_KEY, value: {{ $tls }}/{{ $pair }}.key}
+            {{- range $key, $value := mergeOverwrite (dict "log-format" "json" "start-timeout-ms" 600000) .Values.settings }}
+            {{- /* toJson, because Helm would print a large number with an exponent. */}}
+            - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
+            {{- end }}
+            - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE)"}
+            - {name: KVCTL_CA_FILE, value: {{ $tls }}/ca.crt}
+            - {name: KVCTL_TOKEN_FILE, value: /etc/kvstore/root-token}
+          ports:
+            - {name: https, containerPort: {{ .Values.port }}, protocol: TCP}
+            - {name: gossip, containerPort: {{ .Values.port }}, protocol: UDP}
+            {{- range .Values.etcd.listeners }}
+            - {name: {{ quote .name }}, containerPort: {{ .port }}, protocol: TCP}
+            {{- end }}
+          startupProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:  # not /readyz: a restart does not bring back a lost quorum
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          lifecycle:
+            preStop:  # new connections still arrive until every proxy has dropped this pod
+              exec: {command: [sleep, "5"]}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            {{- /* No subPath: Kubernetes would not update a rotated Secret. */}}
+            - {name: data, mountPath: /var/lib/kvstore}
+            - {name: credentials, mountPath: /etc/kvstore, readOnly: true}
+            {{- if .Values.tls.secretName }}
+            - {name: tls, mountPath: {{ $tls }}, readOnly: true}
+            {{- end }}
+            {{- if ne $zones.source "none" }}
+            - {name: zone, mountPath: /run/zone, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: credentials
+          secret: {secretName: {{ include "kvstore.secret" . | quote }}, defaultMode: 288}  # 0440
+        {{- with .Values.tls.secretName }}
+        - name: tls
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
+        {{- if eq $zones.source "node" }}
+        - name: zone
+          emptyDir: {}
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        {{- else if eq $zones.source "pod" }}
+        - name: zone
+          downwardAPI:
+            items: [{path: name, fieldRef: {fieldPath: "metadata.labels['{{ $zones.label }}']"}}]
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}

@@ -1,0 +1,32 @@
+"""Renders the Helm chart without a cluster."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+ROOT = Path(__file__).parents[2]
+CHART = ROOT / "deploy/helm/kvstore"
+MANIFEST = ROOT / "deploy/kubernetes/kvstore.yaml"
+ZONE = "topology.kubernetes.io/zone"
+
+
+def needs(*programs):
+    missing = [name for name in programs if not shutil.which(name)]
+    return pytest.mark.skipif(bool(missing), reason=f"not installed: {missing}")
+
+
+def template(values, *, chart=CHART):
+    command = ["helm", "template", "kvstore", chart, "--kubeconfig=/dev/null", "--namespace=db", "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+
+
+def render(values, *, chart=CHART):
+    """The objects, by KIND/NAME."""
+    done = template(values, chart=chart)
+    assert done.returncode == 0, done.stderr
+    objects = filter(None, yaml.load_all(done.stdout, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in objects}

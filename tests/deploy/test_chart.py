@@ -1,0 +1,142 @@
+"""What the Helm chart renders and refuses. test_kubernetes.py installs it."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from kvstore import __version__
+from kvstore.cli.server.settings import SETTINGS
+from tests.deploy.chart import CHART, MANIFEST, ROOT, ZONE, needs, render, template
+
+pytestmark = needs("helm")
+
+
+def pod_of(workload):
+    return workload["spec"]["template"]["spec"]
+
+
+def test_the_manifest_is_current(tmp_path):
+    subprocess.run(["make", "manifest", f"MANIFEST={tmp_path}/new"], cwd=ROOT, capture_output=True, check=True)
+    new, stored = (list(yaml.safe_load_all(path.read_text())) for path in (tmp_path / "new", MANIFEST))
+    assert stored == new, "run make manifest"
+
+
+def test_the_chart_has_the_version_of_the_package():
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+
+
+def test_the_schema_allows_only_settings_that_exist():
+    """A node ignores unknown variables."""
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    assert set(schema["properties"]["settings"]["properties"]) <= {setting.name for setting in SETTINGS}
+
+
+def test_the_schema_names_each_bad_value():
+    done = template(
+        {
+            "replica": 5,
+            "replicas": 2,
+            "replicationFactor": 4,
+            "maxUnavailable": 3,
+            "zones": {"source": "auto"},
+            "storage": {"size": "20GB"},
+            "settings": {"electon-ms": 2000},
+            "etcd": {"listeners": [{"name": "etcd", "port": 80}]},
+            "archive": {"retain": "a week", "s3": {"url": "bucket/prefix"}},
+        }
+    )
+    assert done.returncode == 1
+    named = "replica replicas replicationFactor maxUnavailable source size electon-ms port retain url"
+    assert [word for word in named.split() if f"{word}'" not in done.stderr] == [], done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"name": "kv.store"}, "cannot name a Service"),
+        ({"replicationFactor": 5}, "needs at least 5 replicas"),
+        ({"replicas": 9, "maxUnavailable": 2}, "set replicationFactor to 5 or 7"),
+        ({"zones": {"source": "pod", "label": "rack"}}, "works only with"),
+        ({"podLabels": {"app.kubernetes.io/name": "other"}}, "selects the pods"),
+        ({"podLabels": {ZONE: "a"}}, "comes from the pod's Node"),
+        ({"port": 2379}, "2379 is used twice"),
+        ({"archive": {"enabled": True}}, "exactly one of volume.size"),
+        ({"archive": {"enabled": True, "s3": {"url": "s3://backups"}}}, "exactly one of credentialsSecret"),
+        ({"monitoring": {"podMonitor": {"enabled": True}}}, "tokenSecret is required"),
+    ],
+)
+def test_conflicting_values_are_refused(values, message):
+    done = template(values)
+    assert done.returncode == 1
+    assert message in done.stderr
+
+
+def test_only_the_init_container_has_an_api_token():
+    objects = render({})
+    pod = pod_of(objects["StatefulSet/kvstore"])
+    assert pod["automountServiceAccountToken"] is False
+    (token,) = [volume["name"] for volume in pod["volumes"] if "serviceAccountToken" in str(volume)]
+    containers = pod["initContainers"] + pod["containers"]
+    assert [one["name"] for one in containers if token in [mount["name"] for mount in one["volumeMounts"]]] == ["zone"]
+    assert objects["ClusterRole/kvstore:db:kvstore"]["rules"] == [
+        {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}
+    ]
+
+
+def test_the_follower_is_no_node_and_runs_alone():
+    s3 = {"url": "s3://backups/db", "credentialsSecret": "aws"}
+    objects = render({"archive": {"enabled": True, "tokenSecret": "archiver", "s3": s3}})
+    follower = objects["Deployment/kvstore-archive"]
+    assert (follower["spec"]["replicas"], follower["spec"]["strategy"]) == (1, {"type": "Recreate"})
+    labels = follower["spec"]["template"]["metadata"]["labels"]
+    assert not objects["Service/kvstore"]["spec"]["selector"].items() <= labels.items()
+    (container,), (client, _scratch) = pod_of(follower)["containers"], pod_of(follower)["volumes"]
+    assert container["command"] == ["kvctl", "archive", "follow", s3["url"], "--interval=30", "--retain=7d"]
+    assert container["envFrom"] == [{"secretRef": {"name": "aws"}}]
+    sources = [source["secret"] for source in client["projected"]["sources"]]
+    keys = [(source["name"], item["key"]) for source in sources for item in source["items"]]
+    assert keys == [("kvstore", "ca.crt"), ("archiver", "token")]
+
+
+def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):
+    subprocess.run(["helm", "package", CHART, "--kubeconfig=/dev/null"], cwd=tmp_path, capture_output=True, check=True)
+    (package,) = tmp_path.iterdir()
+    monitoring = {"rules": {"enabled": True}, "dashboards": {"enabled": True, "datasourceUid": "mine"}}
+    objects = render({"monitoring": monitoring}, chart=package)
+    rules = yaml.safe_load((ROOT / "deploy/prometheus/alerts.yml").read_text())
+    assert objects["PrometheusRule/kvstore"]["spec"] == rules
+    assert {name: json.loads(text) for name, text in objects["ConfigMap/kvstore-dashboards"]["data"].items()} == {
+        f"kvstore-{path.name}": json.loads(path.read_text().replace('"kvstore-prometheus"', '"mine"'))
+        for path in (ROOT / "deploy/grafana/dashboards").glob("*.json")
+    }
+
+
+def prepare(folder, zones, *, fails="never"):
+    """Scales down to three nodes against a scripted kvctl. Returns the result and the changes that were requested."""
+    members = [{"name": f"kvstore-{number}", "labels": {"zone": zone}} for number, zone in enumerate(zones)]
+    (folder / "kvctl").write_text(
+        f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
+    )
+    (folder / "kvctl").chmod(0o700)
+    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "3", "60"]
+    done = subprocess.run(command, cwd=folder, env={"PATH": f"{folder}:{os.defpath}"}, capture_output=True, text=True)
+    return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
+
+
+def test_scaling_down_keeps_three_zones(tmp_path):
+    done, changes = prepare(tmp_path, "aabbc")
+    assert (done.returncode, changes) == (1, [])
+    assert "{'a': 2, 'b': 1, 'c': 0}" in done.stderr
+
+
+def test_no_node_is_removed_until_all_are_drained(tmp_path):
+    done, changes = prepare(tmp_path, "abcab", fails="kvstore-4 --wait")
+    assert changes == ["drain kvstore-3", "drain kvstore-4", "drain kvstore-3 --wait", "drain kvstore-4 --wait"]
+    assert done.returncode == 1
+    assert "undrain for each of: kvstore-3 kvstore-4" in done.stderr
