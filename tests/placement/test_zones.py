@@ -1,4 +1,4 @@
-"""Whole nodes in simulated time: the zone label separates the replicas of every shard, whichever nodes were founders."""
+"""Whole nodes in simulated time: zones separate the replicas of every shard, whichever nodes were founders."""
 
 import dataclasses
 import random
