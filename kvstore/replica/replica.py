@@ -62,6 +62,15 @@ needs (placement/execution/shard_merge), so a long wait means corruption, and th
 class Replica:
     """A replica of one shard on this node. `state` is None until its first snapshot is installed."""
 
+    # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
+    __slots__ = (
+        "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
+        "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group", "healing", "installing",
+        "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer", "node_of", "on_empty_entry",
+        "operations_read", "peers_gone", "proposals", "raw", "reads", "removed", "removed_at_ms", "replica_id",
+        "settled_as", "splits", "stamps", "starting", "state",
+    )  # fmt: skip
+
     countdown: Countdown  # exists once there is a state
     lease_clock: LeaseClock  # likewise
 
