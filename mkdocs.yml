@@ -59,7 +59,7 @@ nav:
       - testing-applications.md
   - Operating:
       - operations.md
-      - Kubernetes: kubernetes.md
+      - kubernetes.md
       - security.md
       - dashboard.md
       - placement.md
