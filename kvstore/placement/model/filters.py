@@ -19,7 +19,7 @@ from kvstore.placement.model.view import View
 
 Filter = Callable[[View, ShardView, NodeView], str | None]
 BUSY = "it is receiving other replicas"
-SHARED_HOST = "the shard would lose its majority with that node's host"
+SHARED_HOST = "its host would hold the shard's majority"
 
 
 def not_up(view: View, shard: ShardView, node: NodeView) -> str | None:
