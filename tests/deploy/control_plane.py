@@ -10,6 +10,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
+from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 from kvstore.testing.secure import secure_flags
@@ -67,7 +68,8 @@ class ControlPlane(contextlib.ExitStack):
 
     def _serve(self, command):
         log = self.enter_context((self.folder / f"{command.split()[0]}.log").open("w"))
-        server = self.enter_context(subprocess.Popen(command.split(), cwd=self.folder, stdout=log, stderr=log))
+        server = subprocess.Popen(command.split(), cwd=self.folder, stdout=log, stderr=log, preexec_fn=tie_to_parent())
+        self.enter_context(server)
         self.callback(server.kill)
         self._servers.append(server)
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from kvstore.system.child_process import tie_to_parent
 from tests.deploy.chart import ROOT
 from tests.deploy.control_plane import fetch
 
@@ -91,7 +92,8 @@ class LocalPods(contextlib.ExitStack):
         if "initContainers" in pod["spec"]:
             done = self.run(pod, init=True)
             assert done.returncode == 0, done.stderr
-        process = self.enter_context(subprocess.Popen(**self._process(pod, pod["spec"]["containers"][0])))
+        process = subprocess.Popen(**self._process(pod, pod["spec"]["containers"][0]), preexec_fn=tie_to_parent())
+        self.enter_context(process)
         self.callback(process.kill)
         return process
 

@@ -10,6 +10,7 @@ import subprocess
 import urllib.request
 
 import pytest
+import yaml
 
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
@@ -87,6 +88,10 @@ def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(pla
         paths = ("/apis/apps/v1/namespaces/{}/statefulsets/kvstore", "/api/v1/namespaces/{}/services/kvstore")
         return [plane.call("GET", path.format(namespace))["metadata"]["uid"] for path in paths]
 
+    def variables(manifest):
+        *_, stateful_set = yaml.safe_load_all(manifest)
+        return {one["name"]: one for one in stateful_set["spec"]["template"]["spec"]["containers"][0]["env"]}
+
     show = ["git", "show", f"{RELEASE_0_3}:{MANIFEST.relative_to(ROOT)}"]
     released, new = subprocess.check_output(show, cwd=ROOT, text=True), MANIFEST.read_text()
     apply = f"apply --namespace={namespace} --validate=strict -f -"
@@ -96,8 +101,13 @@ def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(pla
     assert (applied.returncode, applied.stderr) == (0, "")
     assert "updates to statefulset spec" in plane.kubectl(apply, new.replace("20Gi", "30Gi")).stderr
     assert "PodSecurity" in plane.kubectl(apply, new.replace("runAsNonRoot: true", "runAsNonRoot: false")).stderr
-    plane.install(namespace, {}, "--take-ownership", "--force-conflicts")
+    plane.kubectl(f"scale --namespace={namespace} statefulset/kvstore --replicas=4").check_returncode()
+    adopt = ("--take-ownership", "--force-conflicts")
+    with plane.installing(namespace, {}, *adopt) as helm:
+        assert "install with replicas=4" in helm.communicate()[0]
+    plane.install(namespace, {"replicas": 4}, *adopt)
     assert identities() == before
+    assert variables(released).items() <= variables(new).items(), "names, addresses and directories stay"
 
 
 def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespace):

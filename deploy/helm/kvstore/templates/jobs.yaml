@@ -2,7 +2,11 @@
 {{- $replicas := int .Values.replicas }}
 {{- $unavailable := int .Values.maxUnavailable }}
 {{- /* Only these two changes wait for the cluster, so that any other upgrade can repair one that is down. */}}
-{{- $shrinks := gt (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int) $replicas }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
+{{- $shrinks := gt $running $replicas }}
+{{- if and $shrinks .Release.IsInstall }}
+  {{- fail (printf "the existing StatefulSet %s has %d pods: install with replicas=%d, and scale down afterwards" $name $running $running) }}
+{{- end }}
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
 {{- if or $shrinks $loosens }}
 {{- $zones := ternary 3 0 (and .Values.zones.required (ne .Values.zones.source "none")) }}
