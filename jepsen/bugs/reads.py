@@ -75,6 +75,7 @@ BUGS = (
         seen="classic (a promise that outlives its term)",
         patches=(Edit("raft.core:Core._enter_term", "self.withdraw_support()", "pass"),),
         world=RaftAlone("reads"),
+        seeds_max=2_000,
     ),
     Bug(
         name="support-of-another-term",

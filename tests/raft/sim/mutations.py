@@ -267,13 +267,14 @@ _READS = {
         ),
         "late-rounds",
         4_000,
-        first=201,
+        first=740,
     ),
     "epoch-not-ended": Mutation(
         "who leaves its term ends the epoch in which others count on it",
         BUGS["support-not-withdrawn"].patches,
         "reads",
-        400,
+        2_000,
+        first=530,
     ),
     "support-not-asked": Mutation(
         "a shared read needs the peers' word that the epoch is the same",
@@ -286,6 +287,7 @@ _READS = {
         BUGS["support-of-another-term"].patches,
         "late-rounds",
         4_000,
+        first=210,
     ),
     "context-reused": Mutation(
         "a new read context for each attempt (the driver's rule)",
