@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from operator import attrgetter
 from random import Random
 
 from raft import election, follower, hibernation, leader
@@ -41,7 +40,6 @@ from raft.types import (
 )
 
 _NORMAL = EntryKind.NORMAL
-_KIND = attrgetter("kind")
 
 
 class RawNode:
@@ -413,7 +411,7 @@ class RawNode:
         if core.term == term and core.vote == vote and snapshot is None and not self._commit_due:
             if not entries:
                 return None
-            if core.log.commit - commit <= core.config.commit_lag_max and not any(map(_KIND, entries)):
+            if core.log.commit - commit <= core.config.commit_lag_max and not any([entry.kind for entry in entries]):
                 return None
         self._commit_due = False
         state = (core.term, core.vote, core.log.commit)
