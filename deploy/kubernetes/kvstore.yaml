@@ -127,8 +127,8 @@ spec:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: https, scheme: HTTPS}
+          readinessProbe:  # partial: one unavailable shard must not empty the client Service
+            httpGet: {path: "/readyz?partial=true", port: https, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
           lifecycle:

@@ -268,8 +268,8 @@ class NodeAdmin:
     async def member_report(self, name: str, path: str) -> Any:
         return await self._reports.fetch(name, path)
 
-    async def ready(self) -> dict[str, Any]:
-        return await self._status.ready()
+    async def ready(self, *, partial: bool = False) -> dict[str, Any]:
+        return await (self._status.useful() if partial else self._status.ready())
 
     # -- see admin/membership ----------------------------------------------------------------------------------------
 

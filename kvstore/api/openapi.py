@@ -106,6 +106,7 @@ def _query_parameters(limits: Limits) -> Json:
             "required": True,
         },
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
+        "partial": _query("partial", {"type": "boolean"}, "Succeed if the node can read from any shard."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(

@@ -434,7 +434,7 @@ _NODE = (
           _ok("Health", "Alive."), ()),
     Route("GET /readyz", Need.NOTHING, lambda api: api.admin.readyz, "readyz",
           "Check that the node can commit and read.",
-          _ok("Object", "Ready."), (Code.UNAVAILABLE, Code.TIMEOUT)),
+          _ok("Object", "Ready."), (Code.INVALID, Code.UNAVAILABLE, Code.TIMEOUT), "partial"),
     Route("GET /openapi.json", Need.IDENTITY, lambda api: api.openapi, "openapi",
           "This document.",
           _media("OpenAPI.", {JSON: {}}), ()),

@@ -405,5 +405,5 @@ class Admin(Protocol):
     async def merge(self, shard: int, absorb: int | None) -> dict[str, Any]:
         """Merge the right-hand neighbour, which must be `absorb` if given, into the shard: shard, absorbed."""
 
-    async def ready(self) -> dict[str, Any]:
-        """Raises Unavailable unless this node can commit and read."""
+    async def ready(self, *, partial: bool = False) -> dict[str, Any]:
+        """Raises Unavailable unless this node can commit and read, or with `partial`, read from some shard."""

@@ -629,7 +629,7 @@ class FakeAdmin:
         self.calls.append(("merge", shard, absorb))
         return {"shard": shard, "absorbed": absorb or 3}
 
-    async def ready(self) -> dict[str, Any]:
+    async def ready(self, *, partial: bool = False) -> dict[str, Any]:
         if not self.is_ready:
             raise Unavailable("no quorum")
         return {"ready": True}

@@ -84,10 +84,38 @@ async def test_without_a_quorum_nobody_is_ready_and_nothing_hangs() -> None:
             await cluster.kill(name)
         code, _ = await _problem(http.put(url(cluster, leader, "/v1/kv/default/k?timeout_ms=600"), data=b"v"))
         assert code in ("TIMEOUT", "UNAVAILABLE")
-        async with http.get(url(cluster, leader, "/readyz")) as response:
-            assert response.status == 503
+        for path in ("/readyz", "/readyz?partial=true"):
+            async with http.get(url(cluster, leader, path)) as response:
+                assert response.status == 503
         code, outcome = await _problem(http.get(url(cluster, leader, "/v1/kv/default/k?timeout_ms=300")))
         assert (code, outcome) == ("UNAVAILABLE", "failed")
+
+
+async def test_a_shard_without_a_leader_leaves_nodes_partially_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def statuses(path: str) -> set[int]:
+        found = set()
+        for name in cluster.nodes:
+            async with http.get(url(cluster, name, path)) as response:
+                found.add(response.status)
+        return found
+
+    async with running() as (cluster, http):
+        async with http.put(url(cluster, "n1", "/v1/keyspaces/other")) as response:
+            assert response.status < 300
+        async with cluster.client(keyspace="other") as other:
+            await other.put("k", "v")
+        take = HostDriver.on_messages
+        monkeypatch.setattr(
+            HostDriver,
+            "on_messages",
+            lambda host, node, all_: take(host, node, [one for one in all_ if one.group != 2]),
+        )
+        async with http.put(url(cluster, "n1", "/v1/kv/default/k?timeout_ms=300"), data=b"wakes the shard"):
+            pass
+        async with asyncio.timeout(30):
+            while await statuses("/readyz") != {503} or await statuses("/readyz?partial=true") != {200}:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert await statuses("/readyz?partial=1") == {400}
 
 
 async def test_stopped_replica_is_reported_and_its_node_still_answers_for_the_shard(

@@ -153,7 +153,10 @@ class AdminEndpoint:
         authenticator = request.app.get(AUTHENTICATOR)
         if authenticator is not None and authenticator.required and authenticator.policy.current is None:
             raise Unavailable("this node has not received the access policy yet")
-        return document(request, await self._admin.ready())
+        partial = request.query.get("partial", "false")  # other parameters are ignored, as probes may add their own
+        if partial not in ("true", "false"):
+            raise Invalid("partial must be true or false")
+        return document(request, await self._admin.ready(partial=partial == "true"))
 
     async def metrics(self, request: web.Request) -> web.Response:
         if "member" in request.query:
