@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from benchmarks import clusters, etcd, h2load
@@ -29,23 +29,36 @@ REQUESTS = {"Get": (etcd.RANGE, etcd_api.GET), "Txn": (etcd.TXN, etcd_api.UPDATE
 
 async def measure(run: Run) -> list[Table]:
     model = Table(["Nodes", "Gets per CPU-second", "Ratio", "Puts per CPU-second", "Ratio"])
-    rates = {nodes: await _rates(run, nodes) for nodes in ((3, 4) if run.scale == "smoke" else (3, 6, 9))}
-    for nodes, (gets, puts) in rates.items():
-        model.add(nodes, gets, gets / rates[3][0], puts, puts / rates[3][1])
+    shapes = [(1, 3), (1, 4), (2, 3)] if run.scale == "smoke" else [(1, 3), (1, 6), (1, 9), (3, 3)]
+    rates = {shape: await _rates(run, *shape) for shape in shapes}
+    for (copies, nodes), (gets, puts) in rates.items():
+        label = nodes if copies == 1 else f"{copies} separate clusters of {nodes}"
+        model.add(label, gets, gets / rates[1, 3][0], puts, puts / rates[1, 3][1])
     return [model, await _forwarding(run)]
 
 
-async def _rates(run: Run, nodes: int) -> tuple[float, float]:
-    """Gets and puts per CPU-second of the busiest node."""
+async def _rates(run: Run, copies: int, nodes: int) -> tuple[float, float]:
+    """Gets and puts per CPU-second of the busiest node. Separate clusters show what sharing the cores alone costs."""
     keys, smoke = nodes * run.size(KEYS_PER_NODE, 100), run.scale == "smoke"
-    async with clusters.kvstore(run, nodes) as cluster:
+
+    async def prepare(cluster: ProcessCluster) -> None:
         await clusters.spread(cluster, nodes * run.size(SHARDS_PER_NODE, 1), keys)
         await _finish_balancing(cluster, 0 if smoke else BALANCE_SECONDS_MAX)
         await clusters.fill(cluster, keys)
+
+    async def rate(workload: str, seconds: float) -> float:
+        loads = [_load(cluster, workload, keys, seconds) for cluster in all_clusters]
+        if workload == "put":
+            loads = [clusters.with_flush(one, seconds, load) for one, load in zip(all_clusters, loads, strict=True)]
+        counts, busiest = zip(*await asyncio.gather(*loads), strict=True)
+        return float(sum(counts) / max(busiest))
+
+    async with AsyncExitStack() as stack:
+        all_clusters = [await stack.enter_async_context(clusters.kvstore(run, nodes)) for _ in range(copies)]
+        await asyncio.gather(*map(prepare, all_clusters))
         await asyncio.sleep(0 if smoke else HIBERNATION_SECONDS)
         seconds = run.seconds(writes=True)
-        gets = await _rate(cluster, "get", keys, 0.6 * seconds)
-        return gets, await clusters.with_flush(cluster, seconds, _rate(cluster, "put", keys, seconds))
+        return await rate("get", 0.6 * seconds), await rate("put", seconds)
 
 
 async def _finish_balancing(cluster: ProcessCluster, seconds: float) -> None:
@@ -61,7 +74,8 @@ async def _finish_balancing(cluster: ProcessCluster, seconds: float) -> None:
     await clusters.wait_for(partial(clusters.shards, cluster))
 
 
-async def _rate(cluster: ProcessCluster, workload: str, keys: int, seconds: float) -> float:
+async def _load(cluster: ProcessCluster, workload: str, keys: int, seconds: float) -> tuple[int, float]:
+    """The operations, and the CPU seconds of the busiest node."""
     pids, done = clusters.pids(cluster), 0
 
     async def counted() -> None:
@@ -74,7 +88,7 @@ async def _rate(cluster: ProcessCluster, workload: str, keys: int, seconds: floa
         await asyncio.gather(*(kv.get(key_of(number)) for number in range(0, keys, 50)))  # connects to every leader
         before = [cpu_seconds([pid]) for pid in pids]
         await closed_loop([counted] * (CALLERS_PER_THREE_NODES * len(pids) // 3), seconds)
-        return done / max(TICK_SECONDS, *(cpu_seconds([pid]) - used for pid, used in zip(pids, before, strict=True)))
+        return done, max(TICK_SECONDS, *(cpu_seconds([pid]) - used for pid, used in zip(pids, before, strict=True)))
 
 
 async def _forwarding(run: Run) -> Table:
