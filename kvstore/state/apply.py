@@ -49,6 +49,7 @@ from kvstore.operations import (
     Txn,
 )
 from kvstore.operations.clipping import fits
+from kvstore.operations.etcd import NestedTxn
 from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
@@ -219,6 +220,8 @@ class Executor:
         """Every key and range of the operation lies in the shard."""
         if type(operation) is Put or type(operation) is Cas or type(operation) is Delete:
             return self.start <= self.prefix + operation.key < self.end
+        if type(operation) is NestedTxn:  # the one shard of an etcd keyspace starts at the empty key
+            return self.start <= self.prefix < self.end
         if isinstance(operation, Txn):
             return self.are_simple((operation,)) or fits(operation, *self.user_bounds)
         match operation:

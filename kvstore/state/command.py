@@ -215,7 +215,11 @@ def _decode_committed(write: Write) -> DecodedWrite:
 
 def _check_keys(operation: Mutation) -> None:
     """A key that LMDB cannot store would fail the flush and crash every node at once."""
-    if isinstance(operation, Txn):
+    if isinstance(operation, NestedTxn):
+        for nested in steps_of(operation):
+            if type(nested) is Update:
+                _check_key(nested.key)
+    elif isinstance(operation, Txn):
         for step in (*operation.then, *operation.otherwise):
             if isinstance(step, Put):
                 _check_key(step.key)
@@ -231,10 +235,6 @@ def _check_keys(operation: Mutation) -> None:
     elif isinstance(operation, Prepare):
         if operation.txn is not None:
             _check_keys(operation.txn)
-    elif isinstance(operation, NestedTxn):
-        for nested in steps_of(operation):
-            if isinstance(nested, Update):
-                _check_key(nested.key)
     elif not isinstance(operation, TWO_PHASE) and type(operation) is not CompactTo:
         _check_key(operation.key)
 

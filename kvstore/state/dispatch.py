@@ -14,7 +14,7 @@ from kvstore.operations import (
     Result,
     Txn,
 )
-from kvstore.operations.etcd import EtcdMutation, NestedTxn
+from kvstore.operations.etcd import CompactTo, EtcdMutation, NestedTxn
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
 from kvstore.operations.snapshots import ChangePin
@@ -56,10 +56,10 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
             return refused
     if type(operation) in _COMMON:
         return executor.execute(operation)
+    if type(operation) is NestedTxn or type(operation) is CompactTo:
+        return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, Txn):
         return execute_txn(executor, operation)
-    if isinstance(operation, EtcdMutation):
-        return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, TWO_PHASE):
         return Participant(executor, sessions).execute(operation)
     if isinstance(operation, LeaseMutation):
@@ -92,16 +92,16 @@ def _would_end_pins(executor: Executor, operation: Mutation) -> Failure | None:
 
 
 def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutation) -> Result:
-    if executor.settings is None or recorder.history is None:
+    if executor.settings is None or (history := recorder.history) is None:
         return NOT_ACTIVATED
     if not executor.settings.etcd:
         return WRONG_KEYSPACE
     if isinstance(operation, NestedTxn):
-        return execute_nested(executor, recorder.history, operation)
+        return execute_nested(executor, history, operation)
     revision = operation.revision
-    if 0 < revision == recorder.history.compacted_revision:
+    if 0 < revision == history.compacted_revision:
         return compacted(revision, revision)
-    if (refused := unreadable(revision, executor.revision, recorder.history)) is not None:
+    if (refused := unreadable(revision, executor.revision, history)) is not None:
         return refused
     recorder.compact_to(revision)
     return executor.revision

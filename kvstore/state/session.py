@@ -196,6 +196,8 @@ def result_weight(result: Result | Changed) -> int:
         for one in result.results:
             weight += 16 if one is None or type(one) is int else 16 + result_weight(one)
         return weight
+    if type(result) is Changed and not result.previous:
+        return 0
     match result:
         case Found():
             return _ANSWER_BYTES + len(result.value)
