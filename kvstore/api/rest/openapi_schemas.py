@@ -403,7 +403,7 @@ _SECONDS_LEFT = {
     "type": ["number", "null"],
     "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
 }
-_STOPPING = {
+_STOPPING: Json = {
     "nodes": {"type": "array", "items": _TEXT},
     "can_stop": {"type": "boolean", "description": "Whether every shard keeps a majority if these nodes stop now."},
     "needed_by": {"type": "array", "items": _COUNT, "description": "Up to ten shards that would not."},
