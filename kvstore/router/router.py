@@ -218,7 +218,7 @@ class ShardRouter:
         pause = RETRY_SECONDS_MIN
         unknown = False
         last: KVError = Unavailable("no leader is known")
-        while (left := deadline - loop.time()) > 0:
+        while (left := deadline - loop.time()) > 0 or answered is not None:  # its outcome may be unknown
             try:
                 answer, answered = answered, None
                 if answer is None:

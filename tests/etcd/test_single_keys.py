@@ -12,9 +12,12 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed, varint
 from kvstore.api.etcd.convert import encode_key_value, key_value
 from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.base.errors import Code, KVError
+from kvstore.operations import Put
 from kvstore.operations.etcd import KeyValue
 from kvstore.operations.leases import GrantLease
 from kvstore.service.authenticator import ANONYMOUS
+from kvstore.wire.stream import Refused
 from tests.etcd.random_requests import LEASES, RandomRequests
 from tests.etcd.test_watch_simulated import _expose_services, create_keyspace  # noqa: F401
 from tests.service.test_watch import run
@@ -81,6 +84,16 @@ def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
     assert sum(map(bool, taken)) > 150
     monkeypatch.setattr(kv_requests, "to_short_txn", lambda _: None)
     assert direct == responses()
+
+
+def test_an_unknown_outcome_stays_unknown_when_no_time_is_left():
+    async def scenario(world):
+        service, unknown = world.cluster.machines["n1"].node.service, Refused(0, 0, Code.TIMEOUT, "late", False, 0)
+        with pytest.raises(KVError) as raised:
+            await service.retry_routed("default", Put(1, b"k", b""), unknown, timeout_ms=0, session=bytes(16))
+        assert not raised.value.definite
+
+    run(scenario, nodes=1)
 
 
 def test_records_are_encoded_as_protobuf_encodes_them():
