@@ -285,6 +285,26 @@ async def test_unread_responses_are_bounded_per_connection_and_node(server, monk
     assert modest.status(stream) == Status.OK
 
 
+async def test_streams_that_get_no_response_are_charged_to_the_node(server):
+    client = Client(server)
+    await client.settle()
+    for _ in range(50):
+        client.start("/wait")
+    await client.push()
+    assert not client.output
+    assert server.pool.bytes == 50 * http2.STREAM_BYTES
+
+
+async def test_a_failure_while_flushing_ends_only_its_connection(server, monkeypatch, caplog):
+    broken, other = Client(server), Client(server)
+    monkeypatch.setattr(broken.protocol, "end_flush", lambda: 1 / 0)
+    stream = other.start("/echo")
+    await other.settle()
+    assert (broken.closed, other.status(stream), other.protocol.exchanges) == (True, Status.OK, {})
+    assert "ZeroDivisionError" in caplog.text
+    caplog.get_records("call").clear()
+
+
 async def test_a_stream_flood_is_spread_over_iterations_and_refused(server):
     client = Client(server)
     streams = [client.start("/wait") for _ in range(http2.STREAMS_MAX + 10)]

@@ -137,7 +137,11 @@ class Http2Pool:
             if data:
                 connection.transport.write(data)
         for connection in due:
-            connection.end_flush()
+            try:
+                connection.end_flush()
+            except Exception:  # it runs the streams' callbacks, whose bugs must not stall the other connections
+                logger.exception("an etcd connection failed")
+                connection.abort()
 
     def record(self, connection: Http2Connection, total: int) -> None:
         self.bytes += total - connection.recorded
@@ -247,8 +251,6 @@ class Http2Connection(asyncio.Protocol):
         if self._closed:
             return
         data, self._input = self._input + data, b""
-        if len(data) > _READ_BYTES or self.held > _UNRECORDED_BYTES or self.recorded or not self._reading:
-            self._flush_soon()
         try:
             for start in range(0, len(data), _READ_BYTES):
                 if self._events >= EVENTS_PER_TURN or self._stalled is not None:
@@ -264,7 +266,7 @@ class Http2Connection(asyncio.Protocol):
                 self._dispatch()
                 if self._closed:
                     return
-            if self._h2.want_write:
+            if self._h2.want_write or self.held > _UNRECORDED_BYTES or self.recorded or not self._reading:
                 self._flush_soon()
         except NGH2Error as error:
             self._fail(error)
