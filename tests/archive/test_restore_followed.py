@@ -8,7 +8,8 @@ import pytest
 from kvstore.archive.catalog import Archive
 from kvstore.archive.storage import DirectoryStore
 from kvstore.testing import ThreadedCluster
-from tests.archive.test_follow_command import ROOT, contents, follow, wait_for  # noqa: F401
+from kvstore.testing.polling import eventually
+from tests.archive.test_follow_command import ROOT, contents, follow  # noqa: F401
 from tests.cli.conftest import Kvctl
 
 pytestmark = pytest.mark.slow
@@ -23,7 +24,7 @@ def test_restoring_to_before_a_mistake(follow, monkeypatch):  # noqa: F811
         kv.put_many({"a": "1", "z": "1"})
         kv.put("kept", "1", ttl=3_600)
         follower = follow(ctl.endpoints)
-        wait_for(contents)
+        eventually(contents)
         ctl("shards", "split", str(kv.routes()[0].id), "--at", "m")
         ctl("ttl", "kept", "--remove")
         lease = ctl("lease", "grant", "1h", "--keyspace", "k8s").stdout.strip()
@@ -31,13 +32,13 @@ def test_restoring_to_before_a_mistake(follow, monkeypatch):  # noqa: F811
         kv.delete("a")
         kv.put("timed", "1", ttl=3_600)
         before = {"kept": ("1", False), "timed": ("1", True), "z": ("1", False)}
-        wait_for(lambda: contents() == before and contents("k8s"))
+        eventually(lambda: contents() == before and contents("k8s"))
         item, time = ctl.json("get", "z"), datetime.now(UTC).isoformat()
         kv.delete_range("a", "zz")
         ctl("tokens", "revoke", "app")
         ctl("keyspaces", "create", "later")
-        wait_for(lambda: contents() == contents("later") == {})
-        wait_for(lambda: not Archive(DirectoryStore(Path("arc"))).cluster_at().policy.credentials)
+        eventually(lambda: contents() == contents("later") == {})
+        eventually(lambda: not Archive(DirectoryStore(Path("arc"))).cluster_at().policy.credentials)
         assert ctl.json("archive", "verify", "arc")["sound"]
         follower.kill()
     with ThreadedCluster(1, root_tokens=(ROOT,)) as cluster:
@@ -45,7 +46,7 @@ def test_restoring_to_before_a_mistake(follow, monkeypatch):  # noqa: F811
         answer = ctl.json("restore", "arc", "--at", time)
         assert (list(answer["cuts"]), answer["records"], answer["credentials"]) == (["default", "k8s"], 4, 1)
         ctl("lease", "revoke", lease, "--keyspace", "k8s")
-        wait_for(lambda: ctl("get", "pod", "--keyspace", "k8s", exit_code=None).exit_code == 3)
+        eventually(lambda: ctl("get", "pod", "--keyspace", "k8s", exit_code=None).exit_code == 3)
         monkeypatch.setenv("KVCTL_TOKEN", token)
         assert ctl.json("get", "z") == item
         assert ctl.json("ttl", "kept")["ttl"] is None
