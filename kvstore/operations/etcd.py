@@ -160,10 +160,16 @@ def steps_of(txn: NestedTxn) -> list[Step]:
     steps: list[Any] = [*txn.conditions, *txn.then, *txn.otherwise]
     if NestedTxn not in map(type, steps):
         return steps
-    for step in steps:  # includes those that are appended
-        if type(step) is NestedTxn:
-            steps += (*step.conditions, *step.then, *step.otherwise)
-    return [step for step in steps if type(step) is not NestedTxn]
+    steps, pending = [], [txn]
+    while pending:
+        txn = pending.pop()
+        steps += txn.conditions
+        for step in txn.then + txn.otherwise:
+            if isinstance(step, NestedTxn):
+                pending.append(step)
+            else:
+                steps.append(step)
+    return steps
 
 
 def has_writes(txn: NestedTxn) -> bool:
