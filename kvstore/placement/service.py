@@ -119,7 +119,10 @@ class PlacementService:
         """Raises NotLeader."""
         driver = self.driver
         self._upgrades.hear(report.node, report.version)
-        rate = self.desired().thresholds.snapshot_bytes_per_second
+        # The driver also decides between rounds, so it must know a new keyspace's factor before it hears of the shard.
+        desired = self._supported(self.desired())
+        driver.view.set_rules(desired.thresholds, desired.factors, desired.automatic)
+        rate = desired.thresholds.snapshot_bytes_per_second
         return Answer(driver.hear(report), driver.gone(report), self._environment.cluster_version.text, rate)
 
     async def round(self, records: Records | None) -> None:

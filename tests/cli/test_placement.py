@@ -164,6 +164,7 @@ def test_keyspaces_are_created_and_listed() -> None:
         ctl("--keyspace", "orders", "put", "k", "v")
         assert ctl("--keyspace", "orders", "get", "k").stdout == "v\n"
         assert ctl.error("get", "k", exit_code=3)
+        ctl("settings", "set", "rebalance=false")  # a replica that moves counts twice
         assert ctl("--keyspace", "orders", "shards", "split", "--at", "m").stdout
         rows = [row for row in ctl.json("shards") if row["keyspace"] == "orders"]
         assert [len(row["replicas"]) for row in rows] == [2, 2]
