@@ -180,7 +180,7 @@ class ShardAdmin:
         if place.replica_id == replica.replica_id:
             return {"shard": shard, "leader": node}
         progress = replica.raw.status().progress.get(place.replica_id)
-        if progress is None or not progress.is_active:
+        if progress is None or not progress.is_active or self._host.core.liveness.is_gone(place.node):
             # The attempt would block the shard's writes for an election timeout.
             raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
         try:

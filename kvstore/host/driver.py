@@ -121,7 +121,8 @@ class HostDriver:
         """Transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
         handed: list[Replica] = []
         for replica in list(self.core.replicas.values()):
-            if replica.transfer_away():
+            gone = [peer for peer, node in replica.node_of.items() if self.core.liveness.is_gone(node)]
+            if replica.transfer_away(but=gone):
                 handed.append(replica)
                 self.core.mark(replica)
         self.schedule_iteration()

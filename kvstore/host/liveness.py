@@ -54,6 +54,11 @@ class Liveness:
         peer = self._peers.get(node)
         return peer is not None and peer.alive
 
+    def is_gone(self, node: str) -> bool:
+        """Whether its process is known to have ended. Raft takes up to an election timeout to notice that."""
+        peer = self._peers.get(node)
+        return peer is not None and peer.gone
+
     def on_up(self, node: str, boot: str) -> PeerEvent:
         """Record a new connection to the process with this boot id."""
         peer = self._peers.setdefault(node, _Peer())
