@@ -18,6 +18,7 @@ import msgspec
 from kvstore import __version__
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
+from kvstore.base.damage import DiskHealth
 from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
@@ -155,11 +156,13 @@ class Environment:
     long_work: LongWork = field(init=False)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)
+    disk_health: DiskHealth = field(init=False)
 
     def __post_init__(self) -> None:
         self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock)
+        self.disk_health = DiskHealth(self.clock.wall_ms)
 
     def attach_routes(self, routes: RouteTable) -> None:
         self._routes = routes
