@@ -41,6 +41,7 @@ class Feature(StrEnum):
     ARCHIVE = "archiving a keyspace"
     ALARMS = "raising an etcd alarm"
     HOSTS = "draining, checking or removing a whole host"
+    SELF_REPLACEMENT = "replacing a node that has lost its data directory"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -59,6 +60,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.ARCHIVE: "0.4.0",
     Feature.ALARMS: "0.4.0",
     Feature.HOSTS: "0.4.0",
+    Feature.SELF_REPLACEMENT: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

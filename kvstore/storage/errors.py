@@ -8,9 +8,14 @@ from kvstore.base.errors import StartRefused
 class DirectoryLost(StartRefused):
     """The directory has lost a hard state or a whole environment.
 
-    Its replicas may have forgotten votes or acknowledged entries, so it must not serve under its old ids. The node
-    calls `DataDirectory.set_aside` and joins as a new node.
+    Its replicas may have forgotten votes or acknowledged entries, so it must not serve under its old ids. If the
+    cluster has other copies, the node sets the directory aside and replaces its former member.
     """
+
+    def __init__(self, message: str, *, file: str = "") -> None:
+        """`file` is the damaged file, relative to the data directory, or empty if it is not known."""
+        super().__init__(message)
+        self.file = file
 
 
 class SnapshotLost(Exception):
