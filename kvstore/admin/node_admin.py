@@ -111,6 +111,7 @@ class NodeAdmin:
             placement=self.placement,
             consistency=self.consistency,
             health=self.observation.health,
+            disk=self.observation.disk,
             cluster=cluster,
             started_ms=started_ms,
         )

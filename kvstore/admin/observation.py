@@ -20,6 +20,7 @@ from typing import Any
 from kvstore import __version__
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
+from kvstore.admin.disk_report import DiskReport
 from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.health import Health
 from kvstore.admin.peer_api import PeerClient
@@ -129,6 +130,7 @@ class Observation:
         self._placement_service = placement_service
         self._started_ms = started_ms
         self.health = Health(environment.metrics, environment.clock)
+        self.disk = DiskReport(environment, started_ms)
         self._census = Poll()
         self._pulses: dict[str, Poll] = {}  # by node id
         self._tally = Tally()

@@ -13,6 +13,7 @@ from typing import Any
 from kvstore import __version__
 from kvstore import operations as ops
 from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.disk_report import DiskReport
 from kvstore.admin.health import Health
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import KVError, Unavailable
@@ -41,6 +42,7 @@ class NodeStatus:
         placement: PlacementAdmin,
         consistency: ConsistencyAdmin,
         health: Health,
+        disk: DiskReport,
         cluster: str,
         started_ms: int,
     ) -> None:
@@ -53,6 +55,7 @@ class NodeStatus:
         self._started_ms = started_ms
         self._recovery_reports = OpenReports(environment.config.data)
         self._health = health
+        self._disk = disk
 
     def status(self) -> dict[str, Any]:
         environment = self._environment
@@ -69,6 +72,7 @@ class NodeStatus:
             "security": security_status(environment.config, environment.cluster_version),
             "disk_full": environment.disk_full,
             "disk_slow": environment.disk_slow,
+            "disk": self._disk.describe(),
             "health": self._health.describe(),
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),

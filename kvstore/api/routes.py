@@ -415,7 +415,7 @@ _NODE = (
           _ok("Defrag", "The files were rewritten."), _ADMIN, "member"),
     Route("GET /v1/status", Need.MONITOR, lambda api: api.admin.status, "status",
           "Get this node's status.",
-          _ok("Object", "The status."), _RELAY, "ofMember"),
+          _ok("Status", "The status."), _RELAY, "ofMember"),
     Route("GET /v1/limits", Need.IDENTITY, lambda api: api.admin.limits, "limits",
           "Get request limits.",
           _ok("Limits", "The limits."), (Code.INVALID,)),

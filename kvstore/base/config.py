@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.limits import DEAD_AFTER_SECONDS, DISK_RESERVE_BYTES, LMDB_MAP_BYTES, VALUE_BYTES_MAX, Limits
+from kvstore.base.limits import DEAD_AFTER_SECONDS, DISK_RESERVE_BYTES, LMDB_MAP_BYTES, MIB, VALUE_BYTES_MAX, Limits
 from kvstore.base.origins import normalize_origin
 
 
@@ -110,6 +110,8 @@ class NodeConfig:
     reserve_bytes: int = DISK_RESERVE_BYTES  # ballast file, released when the disk fills; 0 = none
     flush_interval_ms: int = 5_000
     consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
+    scrub_seconds: float = 86_400  # between the starts of two passes; 0 = no periodic scrub
+    scrub_bytes_per_second: int = 4 * MIB  # so a pass over large files can take longer than the interval
     slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
     start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining
     dashboard_writes: bool = False  # allow editing keys in the dashboard
@@ -151,8 +153,7 @@ class NodeConfig:
                 normalize_origin(origin)
             except ValueError as error:
                 raise StartRefused(f"--allowed-origins: {error}") from None
-        if not 0 <= self.consistency_check_seconds <= 31_536_000:
-            raise StartRefused("--consistency-check-seconds must be 0 (off) to 31536000")
+        self._check_background_checks()
         if self.slow_request_ms < 0:
             raise StartRefused("--slow-request-ms must be 0 (off) or more")
         if not 200 <= self.gossip_ms <= 60_000:
@@ -167,6 +168,14 @@ class NodeConfig:
     @property
     def timeout_scale(self) -> float:
         return timeout_scale(self.election_ms)
+
+    def _check_background_checks(self) -> None:
+        if not 0 <= self.consistency_check_seconds <= 31_536_000:
+            raise StartRefused("--consistency-check-seconds must be 0 (off) to 31536000")
+        if not 0 <= self.scrub_seconds <= 31_536_000:
+            raise StartRefused("--scrub-seconds must be 0 (off) to 31536000")
+        if not 4_096 <= self.scrub_bytes_per_second <= 2**40:
+            raise StartRefused("--scrub-rate must be 4096 to 2^40 bytes per second")
 
     def _check_etcd(self) -> None:
         taken = {split_address(self.listen)}

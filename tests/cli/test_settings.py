@@ -75,6 +75,8 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
         reserve-bytes = 0
         start-timeout-ms = 5000
         gossip-ms = 200
+        scrub-seconds = 0.5
+        scrub-rate = 65536
         log-format = "json"
         log-level = "debug"
         [initial-cluster]
@@ -101,6 +103,8 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
             reserve_bytes=0,
             start_timeout_ms=5000,
             gossip_ms=200,
+            scrub_seconds=0.5,
+            scrub_bytes_per_second=65_536,
         ),
         log_format="json",
         log_level="debug",
@@ -155,6 +159,10 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"listen": "0.0.0.0:7001", "insecure": True}, {}, "", r"--advertise is missing"),
         (BASE | {"listen": "10.0.0.1:7001"}, {}, "", r"open to the network: give --cluster-secret-file"),
         (BASE | {"listen": "[::]:7001", "advertise": "h:1"}, {}, "", r"open to the network"),
+        (BASE | {"scrub-seconds": "-1"}, {}, "", r"--scrub-seconds must be 0 \(off\) to"),
+        (BASE | {"scrub-seconds": "nan"}, {}, "", r"--scrub-seconds must be 0 \(off\) to"),
+        (BASE, {}, "scrub-seconds = true", r"scrub-seconds in .*: True is not a number"),
+        (BASE | {"scrub-rate": "0"}, {}, "", r"--scrub-rate must be 4096 to"),
         (BASE | {"map-bytes": "-1"}, {}, "", r"--map-bytes must be"),
         (BASE | {"listen": "node1:7001"}, {}, "", r"open to the network"),
         (BASE | {"initial-cluster": "n2=127.0.0.1:7002"}, {}, "", r"must contain n1=127.0.0.1:7001"),

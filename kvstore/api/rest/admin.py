@@ -10,7 +10,7 @@ import re
 from base64 import b64decode
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -18,7 +18,7 @@ from prometheus_client.exposition import choose_encoder
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document, route_json
-from kvstore.api.http.identity import AUTHENTICATOR, caller_of
+from kvstore.api.http.identity import AUTHENTICATOR, caller_of, principal_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
 from kvstore.api.rest.placement import is_host, member_or_host
 from kvstore.base.errors import Invalid, NotFound, Unavailable
@@ -126,19 +126,20 @@ class AdminEndpoint:
         return document(request, await self._admin.members())
 
     async def shards(self, request: web.Request) -> web.Response:
-        return await self._report(request, "/v1/shards", self._admin.shards)
+        return document(request, await self._report(request, "/v1/shards", self._admin.shards))
 
     async def operators(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)
         return document(request, await self._admin.operators())
 
     async def status(self, request: web.Request) -> web.Response:
-        return await self._report(request, "/v1/status", self._admin.status)
+        status = await self._report(request, "/v1/status", self._admin.status)
+        return document(request, status if principal_of(request).role == "admin" else _without_keys(status))
 
-    async def _report(self, request: web.Request, path: str, own: Callable[[], object]) -> web.Response:
+    async def _report(self, request: web.Request, path: str, own: Callable[[], object]) -> Any:
         if "member" not in query_of(request, frozenset({"member"})):
-            return document(request, own())
-        return document(request, await self._admin.member_report(_member_of(request), path))
+            return own()
+        return await self._admin.member_report(_member_of(request), path)
 
     async def limits(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)
@@ -240,3 +241,16 @@ def _member_of(request: web.Request) -> str:
 
 def shard_of(request: web.Request) -> int:
     return integer(segment_of(request, 3), "the shard's id", low=1, high=(1 << 63) - 1)
+
+
+def _without_keys(status: dict[str, Any]) -> dict[str, Any]:
+    """A status without the descriptions of damage, which may quote a key."""
+    if "disk" not in status:  # from a node before 0.5
+        return status
+    findings = [finding | {"detail": ""} for finding in status["disk"]["findings"]]
+    damaged = {finding["shard"] for finding in findings}
+    shards = [
+        one | {"problem": "damaged data on disk"} if one["problem"] and one["id"] in damaged else one
+        for one in status["shards"]
+    ]
+    return status | {"disk": status["disk"] | {"findings": findings}, "shards": shards}

@@ -10,6 +10,7 @@ import msgspec
 from kvstore.api.rest.arguments import NAME_PATTERN
 from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
+from kvstore.base.damage import Repair
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, CredentialUpdate, NewCredential, PolicyDocument, Rotation
@@ -69,7 +70,33 @@ def schemas(limits: Limits) -> Json:
         "Defrag": _object(
             {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
         ),
+        **_status_schemas(),
         "Problem": _problem_schema(),
+    }
+
+
+def _status_schemas() -> Json:
+    seconds = {"type": "number", "minimum": 0}
+    finding = {
+        "file": _TEXT | {"description": "Relative to the data directory."},
+        "shard": _COUNT | {"description": "0 if the finding concerns the whole file."},
+        "detail": _TEXT | {"description": "May quote a key, so it is empty unless the caller has the admin role."},
+        "found_ms": _COUNT,
+        "repair": {"type": "string", "enum": [repair.value for repair in Repair]},
+        "repaired_ms": _COUNT | {"description": "0 until the repair is complete."},
+    }
+    scrub = {
+        "finished_ms": _COUNT | {"description": "The end of the last full pass; 0 if there was none."},
+        "protected": {"type": "boolean", "description": "False until an earlier release's records are all covered."},
+        "passes": _COUNT | {"description": "Since the node started."},
+        "interval_seconds": seconds | {"description": "0 if the periodic scrub is off."},
+        "age_seconds": seconds | {"description": "Since the last full pass, or else since the node started."},
+        "age_limit_seconds": seconds | {"description": "The age at which a pass is overdue; 0 if the scrub is off."},
+    }
+    disk = _object({"findings": {"type": "array", "items": reference("DiskFinding")}, "scrub": _object(scrub)})
+    return {
+        "Status": _object({"name": _TEXT}, {"disk": disk | {"description": "Absent before 0.5."}}, closed=False),
+        "DiskFinding": _object(finding),
     }
 
 

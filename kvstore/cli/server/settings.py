@@ -70,6 +70,15 @@ def _number(raw: Any) -> int:
     raise ValueError(f"{raw!r} is not a whole number")
 
 
+def _seconds(raw: Any) -> float:
+    try:
+        if not isinstance(raw, bool):
+            return float(raw)
+    except (TypeError, ValueError, OverflowError):
+        pass
+    raise ValueError(f"{raw!r} is not a number")
+
+
 def _processes(raw: Any) -> int:
     count = _number(raw)
     if not 1 <= count <= PROCESSES_MAX:
@@ -231,6 +240,10 @@ SETTINGS = (
             "initial members. Change it later with `kvctl settings set dead_after_seconds=N`. [300]"),
     Setting("consistency-check-seconds", "consistency_check_seconds", _number, "SECONDS",
             "How often the replicas of each shard are compared; 0 = only on demand. [21600]"),
+    Setting("scrub-seconds", "scrub_seconds", _seconds, "SECONDS",
+            "How often the node starts to read all of its files to find damage; 0 = never. [86400]"),
+    Setting("scrub-rate", "scrub_bytes_per_second", _number, "BYTES",
+            "Most bytes that the scrub reads per second. [4 MiB]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",
             "Log reads and writes slower than this, with a timing breakdown; 0 = off. [1000]"),
     Setting("log-format", "log_format", _choice(*LOG_FORMATS), "text|json", "Format of the log on stderr. [text]"),
