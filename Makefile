@@ -7,6 +7,7 @@
 ## make sim SEED=7    replay one simulation of a Raft group
 ## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
 ## make jepsen-long   an hour of fault injection on real processes
+## make damage        damage the files of real clusters 1,000 times; DAMAGE_ARGS='--count 50' is shorter
 ## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
@@ -28,12 +29,13 @@ BENCH_ARGS ?=
 SCALE_ARGS ?=
 LOAD_ARGS ?=
 JEPSEN_ARGS ?=
+DAMAGE_ARGS ?=
 SAGA_ARGS ?=
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-slow test-all lint sim bench scale load docs manifest secret credentials compose-test jepsen jepsen-long saga bugs lock clean
+.PHONY: bytecode run test test-slow test-all lint sim bench scale load docs manifest secret credentials compose-test jepsen jepsen-long damage saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -149,6 +151,9 @@ jepsen-long: $(VENV)/installed-bench
 	  [ $$faults = 3 ] && net=$(NETNS) || net=proxy; \
 	  $(JEPSEN) --time 300 --nodes $$nodes --read-mode $$mode --faults-at-once $$faults --net $$net $(JEPSEN_ARGS) || exit 1; \
 	done; done; done
+
+damage: $(VENV)/installed
+	$(MEMORY_TMP) $(BIN)/python -m jepsen damage --count 1000 $(DAMAGE_ARGS)
 
 saga: $(VENV)/installed
 	$(BIN)/python -m jepsen.saga examples/saga.py $(SAGA_ARGS)

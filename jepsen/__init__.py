@@ -4,6 +4,7 @@
     workloads/  client operations and how to check them
     faults/     the fault catalogue, partition shapes and the scheduler
     real/       injects faults into real processes
+    damage/     damages the pages of real files, and checks the answers, the copies and the repair
     sim/        injects faults into a deterministic simulation of the whole store
     program/    `simulate`, which runs a user's program in that simulation
     raft_sim/   a much faster simulation of a single Raft group

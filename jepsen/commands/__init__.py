@@ -38,11 +38,18 @@ def _bugs() -> click.Command:
     return bugs
 
 
+def _damage() -> click.Command:
+    from jepsen.commands.damage import damage
+
+    return damage
+
+
 COMMANDS: dict[str, Callable[[], click.Command]] = {
     "check": _check,
     "run": _run,
     "simulate": _simulate,
     "bugs": _bugs,
+    "damage": _damage,
 }
 
 

@@ -1,0 +1,167 @@
+"""Runs many rounds, in series that share a cluster, and tabulates their outcomes.
+
+Invariant: every round has a result. After a failure the cluster's logs and files are kept, and a new one starts.
+Invariant: all rounds on a cluster damage the same node, so damage that went unnoticed never adds up to two bad disks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import random
+import shutil
+import tempfile
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from jepsen.damage.cluster import NAMES, Program, SupervisedCluster
+from jepsen.damage.inject import Damage, Damager
+from jepsen.damage.model import KEYSPACE, LIFE_SECONDS, Model
+from jepsen.damage.outcomes import Outcome, RoundFailed
+from jepsen.damage.rounds import Plan, Result, Round
+from kvstore.client import KVError
+
+RESULTS_FILE = "damage.json"
+SERIES_ROUNDS_MAX = 20
+"""The data, its history and the number of shards grow with each round."""
+FIRST_KEYS = 400
+KEPT_MAX = 50  # failures whose files are kept; all keep their logs
+GROUPINGS: dict[str, Callable[[Damage], str]] = {
+    "file": lambda damage: damage.file,
+    "page": lambda damage: f"{damage.file} {damage.kind}",
+    "damage": lambda damage: damage.harm,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    program: Program
+    seed: int
+    rounds: range
+    jobs: int
+    patience_seconds: float
+    out: Path
+
+
+class Campaign:
+    def __init__(self, options: Options, on_result: Callable[[Result], None]) -> None:
+        self._options = options
+        self._on_result = on_result
+        self.results: list[Result] = []
+
+    @property
+    def failures(self) -> list[Result]:
+        return [result for result in self.results if result.outcome.is_failure]
+
+    async def run(self) -> None:
+        """Write the results, also if cancelled."""
+        rounds, jobs = self._options.rounds, self._options.jobs
+        length = min(SERIES_ROUNDS_MAX, -(-len(rounds) // jobs))
+        series = (deque(rounds[at : at + length]) for at in range(0, len(rounds), length))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for _ in range(jobs):
+                    tasks.create_task(self._work(series))
+        finally:
+            self.results.sort(key=lambda result: result.number)
+            (self._options.out / RESULTS_FILE).write_bytes(orjson.dumps(self.document(), option=orjson.OPT_INDENT_2))
+
+    async def _work(self, series: Iterator[deque[int]]) -> None:
+        for numbers in series:
+            results = deque(Result(number, Plan.draw(random.Random(self._seed(number)))) for number in numbers)
+            while results:
+                with tempfile.TemporaryDirectory(prefix="kvstore-damage-") as folder:
+                    await self._use_cluster(Path(folder), results)
+
+    def _seed(self, number: int) -> str:
+        return f"{self._options.seed} round {number}"
+
+    async def _use_cluster(self, folder: Path, results: deque[Result]) -> None:
+        """Run rounds until one fails, and take their results off the queue."""
+        options, rng = self._options, random.Random(f"{self._seed(results[0].number)} cluster")
+        victim = rng.choice(NAMES)
+        cluster = SupervisedCluster(folder, options.program, victim=victim, patience_seconds=options.patience_seconds)
+        failure: BaseException | None = None
+        try:
+            async with cluster, asyncio.TaskGroup() as tasks:
+                supervisor = tasks.create_task(cluster.supervise())
+                await self._run_rounds(cluster, rng, results)
+                supervisor.cancel()
+        except* (RoundFailed, KVError, TimeoutError, AssertionError) as errors:  # the last two: it did not start
+            failure = errors.exceptions[0]
+        if failure is not None and results:
+            result = results.popleft()
+            if result.damage is not None:
+                result.outcome = failure.outcome if isinstance(failure, RoundFailed) else Outcome.NO_ANSWER
+            result.reason = str(failure) if isinstance(failure, RoundFailed) else repr(failure)
+            self._keep(folder, result, victim)
+            self._finish(result)
+
+    async def _run_rounds(self, cluster: SupervisedCluster, rng: random.Random, results: deque[Result]) -> None:
+        await cluster.insist("PATCH", "/v1/settings", {"rebalance": False})
+        await cluster.insist("PUT", f"/v1/keyspaces/{KEYSPACE}", {"long_keys": True, "history_seconds": LIFE_SECONDS})
+        async with cluster.client(keyspace=KEYSPACE, timeout=cluster.patience_seconds) as client:
+            model, damager = Model(client), Damager(cluster[cluster.victim].data)
+            await model.begin(rng, FIRST_KEYS)
+            # This moves the journal into the log's LMDB file, which would otherwise be almost empty.
+            await cluster.insist("POST", f"/v1/members/{cluster.victim}/defrag")
+            while results:
+                result, began = results[0], time.monotonic()
+                try:
+                    await Round(cluster, client, model, damager, result, self._seed(result.number)).run()
+                finally:
+                    result.seconds = round(time.monotonic() - began, 2)
+                self._finish(results.popleft())
+
+    def _finish(self, result: Result) -> None:
+        self.results.append(result)
+        self._on_result(result)
+
+    def _keep(self, folder: Path, result: Result, victim: str) -> None:
+        kept = self._options.out / f"round-{result.number}"
+        left_out = ("lock.mdb",) if len(self.failures) < KEPT_MAX else ("*.mdb", "journal-*", "backup")
+        shutil.copytree(folder, kept, ignore=shutil.ignore_patterns(*left_out))
+        document = {"seed": self._options.seed, "node": victim, **_document(result)}
+        (kept / "round.json").write_bytes(orjson.dumps(document, option=orjson.OPT_INDENT_2))
+
+    def document(self) -> dict[str, Any]:
+        return {
+            "seed": self._options.seed,
+            "outcomes": Counter(result.outcome.value for result in self.results),
+            **{f"by_{name}": tally(self.results, name) for name in GROUPINGS},
+            "rounds": [_document(result) for result in self.results],
+        }
+
+
+def _document(result: Result) -> dict[str, Any]:
+    document = dataclasses.asdict(result)
+    if result.damage is not None:
+        del document["damage"]["keys"]
+    return document
+
+
+def tally(results: Sequence[Result], grouping: str) -> dict[str, Counter[str]]:
+    rows: dict[str, Counter[str]] = {}
+    for result in results:
+        if result.damage is not None:
+            rows.setdefault(str(GROUPINGS[grouping](result.damage)), Counter())[result.outcome.value] += 1
+    return dict(sorted(rows.items()))
+
+
+def tables(results: Sequence[Result]) -> Iterator[str]:
+    """The lines of one Markdown table per grouping. A failure gets a column only if it occurred."""
+    seen = {result.outcome for result in results if result.damage is not None}
+    columns = ["rounds", *(one.value for one in Outcome if one in seen or not one.is_failure)]
+    for grouping in GROUPINGS:
+        yield f"| {grouping:22} | {' | '.join(columns)} |"
+        yield f"|{'-' * 24}|{'|'.join('-' * (len(column) + 1) + ':' for column in columns)}|"
+        for name, counts in tally(results, grouping).items():
+            cells = {**counts, "rounds": counts.total()}
+            yield f"| {name:22} | {' | '.join(str(cells.get(one, 0)).rjust(len(one)) for one in columns)} |"
+        yield ""

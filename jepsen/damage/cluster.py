@@ -1,0 +1,168 @@
+"""Three `kvstore serve` processes under a supervisor that restarts them when they exit, as systemd would.
+
+Invariant: the supervisor does nothing else. No member is removed, and no file is touched, to help a damaged node.
+Invariant: every exit that was not asked for is in `exits`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from jepsen.damage.outcomes import Outcome, RoundFailed
+from kvstore.system.child_process import describe_exit, environment, tie_to_parent
+from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
+
+NAMES = ("n1", "n2", "n3")
+FLAGS = (
+    "--election-ms=500",
+    "--flush-interval-ms=50",
+    "--reserve-bytes=0",
+    "--consistency-check-seconds=0",
+    "--slow-request-ms=0",
+)
+SCRUB_FLAG = "--scrub-seconds"
+POLL_SECONDS = 0.1
+REQUEST_SECONDS_MAX = 10.0
+STOP_SECONDS_MAX = 20.0
+EXITS_MAX = 2
+"""Per round: a running node may crash on the damage, and once more while it finds out what is lost."""
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """The kvstore under test: a checkout, or the one that this process has imported."""
+
+    root: Path
+    scrub_seconds: float
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return {"PYTHONPATH": str(self.root), "PYTHONSAFEPATH": "1"}
+
+    def scrubs(self) -> bool:
+        """Releases before 0.5.0 do not. Raises CalledProcessError."""
+        command = (sys.executable, "-m", "kvstore.cli", "serve", "--help")
+        return SCRUB_FLAG in subprocess.check_output(command, env=os.environ | self.variables, text=True)
+
+    async def kvctl(self, *arguments: str, log: Path, seconds: float) -> bool:
+        """Return whether the command succeeded in time."""
+        with log.open("ab") as output:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()", *arguments),
+                stdout=output,
+                stderr=output,
+                env=environment(os.environ) | self.variables,
+                preexec_fn=tie_to_parent(),
+            )
+        try:
+            return await asyncio.wait_for(process.wait(), seconds) == 0
+        except TimeoutError:
+            return False
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+
+
+class SupervisedCluster(ProcessCluster):
+    def __init__(self, folder: Path, program: Program, *, victim: str, patience_seconds: float) -> None:
+        """`victim` is the only node with a bad disk. `patience_seconds` bounds each wait."""
+        scrub = [f"{SCRUB_FLAG}={program.scrub_seconds}"] if program.scrub_seconds else []
+        super().__init__(folder, len(NAMES), flags=[*FLAGS, *scrub])
+        self.program = program
+        self.victim = victim
+        self.patience_seconds = patience_seconds
+        self.exits: list[str] = []  # of the victim, in this round
+        self._supervised = dict(self.nodes)
+        self._restarting = asyncio.Lock()
+        for node in self.nodes.values():
+            node.surroundings = program.variables
+
+    async def supervise(self) -> None:
+        """Restart nodes until cancelled. Raises RoundFailed."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            async with self._restarting:
+                for node in [node for node in self._supervised.values() if not node.running]:
+                    await self._note_exit(node)
+                    await node.start()
+
+    async def _note_exit(self, node: NodeProcess) -> None:
+        how = f"{describe_exit(await node.ended())} ({''.join(node.output()[-1:])})"
+        if node.name != self.victim:
+            raise RoundFailed(Outcome.SPREAD, f"{node.name} ended: {how}")
+        self.exits.append(how)
+        if len(self.exits) > EXITS_MAX:
+            raise RoundFailed(Outcome.CRASH_LOOP, f"{node.name} ended {len(self.exits)} times, last: {how}")
+
+    async def bring_up(self, name: str) -> None:
+        node = self.nodes[name]
+        node.surroundings = self.program.variables
+        await node.start()
+        self._supervised[name] = node
+
+    async def take_down(self, name: str, how: signal.Signals) -> None:
+        """End a node until `bring_up`. It is killed if it does not stop in time."""
+        async with self._restarting:
+            node = self._supervised.pop(name)
+        if not node.running:
+            await self._note_exit(node)
+            return
+        node.send(how)
+        try:
+            await node.ended(STOP_SECONDS_MAX)
+        except TimeoutError:
+            await node.kill()
+            await self._note_exit(node)
+
+    async def request(
+        self, name: str, method: str, path: str, *, seconds: float = REQUEST_SECONDS_MAX, **options: Any
+    ) -> tuple[int, Any]:
+        """Return the status and the JSON or bytes of the response, or 0 and the reason why there is none."""
+        assert self._http is not None
+        timeout = aiohttp.ClientTimeout(total=seconds)
+        try:
+            async with self._http.request(method, self.url(name) + path, timeout=timeout, **options) as response:
+                return response.status, await (response.json() if "json" in response.content_type else response.read())
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            return 0, repr(error)
+
+    @property
+    def healthy(self) -> list[str]:
+        return [name for name in NAMES if name != self.victim]
+
+    async def administer(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> tuple[int, Any]:
+        return await self.request(self.healthy[0], method, path, json=body)
+
+    async def shards(self) -> list[dict[str, Any]]:
+        """All shards, as a healthy node knows them."""
+        status, rows = await self.administer("GET", "/v1/shards")
+        return list(rows) if status == 200 else []
+
+    async def wait(self, missing: Callable[[], Awaitable[str | None]], otherwise: Outcome) -> None:
+        """Poll until nothing is missing. Raises RoundFailed with what was missing last."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self.patience_seconds
+        while (why := await missing()) is not None:
+            if loop.time() >= deadline:
+                raise RoundFailed(otherwise, f"after {self.patience_seconds:g} s, {why}")
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def insist(self, method: str, path: str, body: Mapping[str, Any] | None = None, *, done: int = 200) -> None:
+        """Repeat a request until it succeeds, or gets the status `done`. Raises RoundFailed."""
+
+        async def missing() -> str | None:
+            status, answer = await self.administer(method, path, body)
+            return None if status in (200, 201, done) else f"{method} {path} still gives {status} {answer}"
+
+        await self.wait(missing, Outcome.NO_ANSWER)
