@@ -48,7 +48,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} were stopped"
-          description: "Applying an entry failed, or stored data is corrupt. The shard continues on its other replicas."
+          description: "Applying an entry failed, or damaged data awaits its repair. The shard continues if a majority of its replicas runs."
           runbook: docs/alerts.md#kvstorereplicastopped
 
       - alert: KvstoreReplicasInconsistent
@@ -68,6 +68,34 @@ groups:
           summary: "A replica on {{ $labels.instance }} differed from the majority"
           description: "It is rebuilt automatically. Find the cause: it may have served wrong results."
           runbook: docs/alerts.md#kvstorereplicarebuilt
+
+      - alert: KvstoreDiskDamaged
+        # Summed, so that the time keeps counting while the repair moves from one state to the next.
+        expr: sum without (repair) (kvstore_disk_findings{repair=~"waiting|rebuilding|no_copy"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} has damage that is not repaired"
+          description: "The repair is slow, or has no intact majority to copy from. kvctl doctor names the shard and the state of the repair."
+          runbook: docs/alerts.md#kvstorediskdamaged
+
+      - alert: KvstoreDiskDamageRepaired
+        expr: kvstore_disk_findings{repair!~"waiting|rebuilding|no_copy"} > 0
+        for: 1m
+        labels: {severity: warn}
+        annotations:
+          summary: "Damage to {{ $labels.file }} on {{ $labels.instance }} was repaired ({{ $labels.repair }})"
+          description: "The disk may be failing and should be replaced. This alert ends three days after the repair."
+          runbook: docs/alerts.md#kvstorediskdamagerepaired
+
+      - alert: KvstoreScrubOverdue
+        expr: kvstore_scrub_age_seconds > (kvstore_scrub_age_limit_seconds > 0)
+        for: 1h
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} has not finished a scrub for {{ $value | humanizeDuration }}"
+          description: "Damage to data that nobody reads stays unnoticed, and a second replica may be damaged meanwhile."
+          runbook: docs/alerts.md#kvstorescruboverdue
 
       - alert: KvstoreUnderReplicated
         expr: max by (job) (kvstore_placement_shards{kind="under_replicated"}) > 0

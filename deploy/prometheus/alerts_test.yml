@@ -107,6 +107,54 @@ tests:
           - labels: 'ALERTS{alertname="KvstoreReplicaStopped",alertstate="firing",instance="n2",job="kvstore",role="failed",severity="page"}'
             value: 1
 
+  - name: damage that is repaired soon on n1, slowly on n2, and never on n3
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_disk_findings{job="kvstore",instance="n1",file="log/data.mdb",repair="rebuilding"}', values: "0 1 1 0x17"}
+      - {series: 'kvstore_disk_findings{job="kvstore",instance="n1",file="log/data.mdb",repair="rebuilt"}', values: "0 0 0 1x9 0x7"}
+      - {series: 'kvstore_disk_findings{job="kvstore",instance="n2",file="state/data.mdb",repair="waiting"}', values: "0 1x2 0x16"}
+      - {series: 'kvstore_disk_findings{job="kvstore",instance="n2",file="state/data.mdb",repair="rebuilding"}', values: "0x3 1x4 0x11"}
+      - {series: 'kvstore_disk_findings{job="kvstore",instance="n3",file="state/data.mdb",repair="no_copy"}', values: "0 1x19"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="KvstoreDiskDamaged",alertstate="firing"}
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (instance, file, severity) (ALERTS{alertname="KvstoreDiskDamaged",alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{instance="n2",file="state/data.mdb",severity="page"}', value: 1}
+          - {labels: '{instance="n3",file="state/data.mdb",severity="page"}', value: 1}
+      - expr: count by (instance) (ALERTS{alertname="KvstoreDiskDamaged",alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{instance="n3"}', value: 1}]
+    alert_rule_test:
+      - alertname: KvstoreDiskDamageRepaired
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warn, job: kvstore, instance: n1, file: log/data.mdb, repair: rebuilt}
+            exp_annotations:
+              summary: "Damage to log/data.mdb on n1 was repaired (rebuilt)"
+              description: "The disk may be failing and should be replaced. This alert ends three days after the repair."
+              runbook: docs/alerts.md#kvstorediskdamagerepaired
+      - {alertname: KvstoreDiskDamageRepaired, eval_time: 15m, exp_alerts: []}
+
+  - name: a scrub that is stuck on n1, turned off on n2, and catches up after downtime on n3
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_scrub_age_seconds{job="kvstore",instance="n1"}', values: "172800+60x70"}
+      - {series: 'kvstore_scrub_age_limit_seconds{job="kvstore",instance="n1"}', values: "172800x70"}
+      - {series: 'kvstore_scrub_age_seconds{job="kvstore",instance="n2"}', values: "900000+60x70"}
+      - {series: 'kvstore_scrub_age_limit_seconds{job="kvstore",instance="n2"}', values: "0x70"}
+      - {series: 'kvstore_scrub_age_seconds{job="kvstore",instance="n3"}', values: "900000+60x30 0+60x39"}
+      - {series: 'kvstore_scrub_age_limit_seconds{job="kvstore",instance="n3"}', values: "172800x70"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="KvstoreScrubOverdue",alertstate="firing"}
+        eval_time: 29m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="KvstoreScrubOverdue",alertstate="firing"})
+        eval_time: 65m
+        exp_samples: [{labels: '{instance="n1"}', value: 1}]
+
   - name: under-replicated, while the placement driver moves from node to node
     interval: 30s
     input_series:

@@ -6,7 +6,7 @@ the node that must run it. rpc validates and dispatches calls, and peer_api carr
 Members: membership, member_requests. Shards: shards, merges, placement, consistency/.
 Keyspaces: keyspaces, keyspace_deletion; their limits and usage in tenants, tenant_reports, tenant_usage.
 Policy: policy, credentials. Notices to shard leaders: retention, renewal_backlog.
-Monitoring: status, health, observation, event_log, archives.
+Monitoring: status, health, disk_report, observation, event_log, archives.
 
 To add an operation, declare it in calls, list its handler in a module's `handlers`, and pin its encoded form in
 tests/admin/test_calls.py.

@@ -1,16 +1,20 @@
-"""Reports this node's `DiskHealth`: the `disk` section of its status.
+"""Reports this node's `DiskHealth`: in its status, its stats and its metrics.
 
 Invariant: only `describe` includes a finding's `detail`, which may quote a key. api/rest/admin withholds it from
            callers who may not read keys.
-Called by: admin/status (describe).
+Called by: admin/status (describe), admin/observation (summary).
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import product
 from typing import Any
 
 import msgspec
 
+from kvstore.base.damage import JOURNAL_FILE, LOG_FILE, STATE_FILE, Finding, Repair
+from kvstore.base.damage_text import is_current, place_text, repair_text
 from kvstore.replica.environment import Environment
 
 OVERDUE_SECONDS_MIN = 3_600  # a short interval does not make a pass fast
@@ -31,19 +35,53 @@ class DiskReport:
         """`started_ms`: on the boot clock."""
         self._environment = environment
         self._started_ms = started_ms
+        metrics = environment.metrics
+        metrics.add_gauge("kvstore_disk_findings", self._counts)
+        metrics.add_gauge("kvstore_scrub_age_seconds", lambda: {"": self._scrub_age_seconds()})
+        metrics.add_gauge("kvstore_scrub_age_limit_seconds", lambda: {"": self._scrub_age_limit_seconds()})
+        metrics.add_gauge("kvstore_scrub_bytes", lambda: {"": environment.disk_health.scrubbed_bytes})
+        metrics.add_gauge("kvstore_scrub_passes", lambda: {"": environment.disk_health.scrub_passes})
+        metrics.add_gauge("kvstore_storage_protected", lambda: {"": environment.disk_health.scrub.protected})
 
     def describe(self) -> dict[str, Any]:
+        """The `disk` section of the status."""
+        return {"findings": msgspec.to_builtins(self._environment.disk_health.findings), "scrub": self._scrub()}
+
+    def summary(self) -> dict[str, Any]:
+        """Like `describe`, with `current_findings`."""
+        return {"findings": self.current_findings(), "scrub": self._scrub()}
+
+    def current_findings(self) -> list[dict[str, Any]]:
+        """Those that are unrepaired or recently repaired, each with a `text` instead of its detail."""
+        return [
+            {
+                "file": one.file,
+                "shard": one.shard,
+                "found_ms": one.found_ms,
+                "repair": one.repair.value,
+                "repaired_ms": one.repaired_ms,
+                "text": f"{place_text(one.file, one.shard)}: {repair_text(one.repair)}",
+            }
+            for one in self._current()
+        ]
+
+    def _current(self) -> list[Finding]:
+        now_ms = self._environment.clock.wall_ms()
+        return [one for one in self._environment.disk_health.findings if is_current(one.repaired_ms, now_ms)]
+
+    def _counts(self) -> dict[str, float]:
+        zeros = {f"{file},{repair}": 0 for file, repair in product((STATE_FILE, LOG_FILE, JOURNAL_FILE), Repair)}
+        return {**zeros, **Counter(f"{one.file or 'unknown'},{one.repair}" for one in self._current())}
+
+    def _scrub(self) -> dict[str, Any]:
         health = self._environment.disk_health
         return {
-            "findings": msgspec.to_builtins(health.findings),
-            "scrub": {
-                "finished_ms": health.scrub.finished_ms,
-                "protected": health.scrub.protected,
-                "passes": health.scrub_passes,
-                "interval_seconds": self._environment.config.scrub_seconds,
-                "age_seconds": self._scrub_age_seconds(),
-                "age_limit_seconds": self._scrub_age_limit_seconds(),
-            },
+            "finished_ms": health.scrub.finished_ms,
+            "protected": health.scrub.protected,
+            "passes": health.scrub_passes,
+            "interval_seconds": self._environment.config.scrub_seconds,
+            "age_seconds": self._scrub_age_seconds(),
+            "age_limit_seconds": self._scrub_age_limit_seconds(),
         }
 
     def _scrub_age_seconds(self) -> float:

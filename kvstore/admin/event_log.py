@@ -1,23 +1,30 @@
-"""A bounded log of the cluster changes that this node has seen: leaders, splits, merges, replicas and members.
+"""A bounded log of the cluster changes that this node has seen: leaders, splits, merges, replicas, members, damage.
 
 Events are derived by comparing routes and members with the previous sample, so a change that is reverted between two
 samples is missed. Similar changes, such as thousands of shards losing the same leader, become one event.
 
-Pure: time, routes and members are arguments.
+Damage is never missed in that way: a node keeps its findings across restarts, with the times of discovery and repair.
+Their events carry those times, so they can be older than events with lower numbers.
+
+Pure: time, routes, members and findings are arguments.
 
 Invariant: events are numbered consecutively from 1, and only the newest EVENTS_MAX are kept.
-Invariant: the first sample produces no events, because there is nothing to compare it with.
+Invariant: the first sample of routes and members produces no events, because there is nothing to compare it with.
+Invariant: a finding's discovery and its repair are each recorded once, without its detail, which may quote a key.
 Called by: admin/observation, once per second.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
+from typing import Any
 
 import msgspec
 
+from kvstore.base.damage import NO_SHARD, Repair
+from kvstore.base.damage_text import place_text, repair_text
 from kvstore.base.shards import ReplicaRole, Route
 
 EVENTS_MAX = 500
@@ -31,6 +38,7 @@ class Kind(StrEnum):
     MERGE = "merge"
     REPLICAS = "replicas"
     MEMBER = "member"
+    DAMAGE = "damage"  # found on a disk, or repaired
 
 
 class Level(StrEnum):
@@ -42,7 +50,7 @@ class Level(StrEnum):
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     number: int
-    at_ms: int  # wall clock of the recording node
+    at_ms: int  # wall clock of the recording node; for damage, of the damaged one
     kind: Kind
     level: Level
     text: str
@@ -76,6 +84,7 @@ class EventLog:
         self._routes: dict[int, Route] = {}  # by shard, as last seen
         self._leaders: dict[int, str] = {}  # last known leader, by shard
         self._members: dict[str, MemberSeen] | None = None  # by id; None before the first sample
+        self._repairs: dict[str, dict[tuple[str, int, int], str]] = {}  # by node name, then (file, shard, found_ms)
 
     def since(self, number: int) -> list[Event]:
         """Return the events after `number`, oldest first; 0 returns all retained events."""
@@ -99,6 +108,9 @@ class EventLog:
 
     def _diff_members(self, members: dict[str, MemberSeen]) -> None:
         before, self._members = self._members, members
+        if self._repairs:
+            names = {one.name for one in members.values()}
+            self._repairs = {name: repairs for name, repairs in self._repairs.items() if name in names}
         if before is None:
             return
         for node, seen in members.items():
@@ -110,6 +122,32 @@ class EventLog:
             elif old is not None and old.state != seen.state:
                 level, what = _STATES[seen.state]
                 self._record(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
+
+    # -- damage ----------------------------------------------------------------------------------------------------
+
+    def look_at_disk(self, name: str, findings: Iterable[Mapping[str, Any]]) -> None:
+        """Process all current findings of a node. Its name identifies it, because a repair can change its id."""
+        before = self._repairs.pop(name, {})
+        current = {(one["file"], one["shard"], one["found_ms"]): one for one in findings}
+        for key, one in current.items():
+            if before.get(key) != one["repair"]:
+                self._record_damage(name, one, is_new=key not in before)
+        if current:
+            self._repairs[name] = {key: one["repair"] for key, one in current.items()}
+
+    def _record_damage(self, name: str, finding: Mapping[str, Any], *, is_new: bool) -> None:
+        place, repair = place_text(finding["file"], finding["shard"]), repair_text(finding["repair"])
+        shards = () if finding["shard"] == NO_SHARD else (finding["shard"],)
+
+        def record(level: Level, text: str, at_ms: int | None = None) -> None:
+            self._record(Kind.DAMAGE, level, f"{name} {text}", node=name, shards=shards, at_ms=at_ms)
+
+        if is_new:
+            record(Level.WARNING, f"found damage in {place}", finding["found_ms"])
+        if finding["repaired_ms"]:
+            record(Level.GOOD, f"repaired the damage in {place}: {repair}", finding["repaired_ms"])
+        elif finding["repair"] == Repair.NO_COPY:
+            record(Level.BAD, f"cannot repair the damage in {place}: {repair}", finding["found_ms"] if is_new else None)
 
     # -- shards ----------------------------------------------------------------------------------------------------
 
@@ -182,12 +220,14 @@ class EventLog:
                 what += f"a replica was removed from {', '.join(lost)}"
             self._record(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
 
-    def _record(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
+    def _record(
+        self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = (), at_ms: int | None = None
+    ) -> None:
         self._number += 1
         self._events.append(
             Event(
                 number=self._number,
-                at_ms=self._now_ms,
+                at_ms=self._now_ms if at_ms is None else at_ms,
                 kind=kind,
                 level=level,
                 text=text,

@@ -1,7 +1,8 @@
 """Monitoring data: node stats ("pulse"), the placement driver's cluster summary ("census") and the event log.
 
 Stats and the summary are computed only on request (api/dashboard/events). The event log is updated every second, from
-the changed routes and the member list.
+the changed routes, the member list and this node's disk findings. Other nodes' findings arrive with their stats, so
+whenever somebody reads the log.
 
 Invariant: no decision depends on this data; whatever cannot be fetched is reported as absent.
 Invariant: a slow node is not absent. Its last answer stands in until it refuses, or the request times out.
@@ -167,6 +168,7 @@ class Observation:
             for view in self._gossip.members()
         ]
         self._event_log.look(self._environment.clock.wall_ms(), routing.routes, members)
+        self._event_log.look_at_disk(self._environment.config.name, self.disk.current_findings())
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -196,6 +198,10 @@ class Observation:
         for poll in before.values():
             poll.cancel()
         answers = await asyncio.gather(*(self._pulse_of(self._pulses[one.node], one.address) for one in others))
+        for member, answer in zip(others, answers, strict=True):
+            # A member of our own name is this node's predecessor.
+            if answer and "disk" in answer and member.name != self._environment.config.name:
+                self._event_log.look_at_disk(member.name, answer["disk"]["findings"])
         return {own: await self._pulse_here()} | {
             member.node: answer for member, answer in zip(others, answers, strict=True)
         }
@@ -244,6 +250,7 @@ class Observation:
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
             "disk_full": environment.disk_full,
             "disk_slow": environment.disk_slow,
+            "disk": self.disk.summary(),
         }
 
     async def _census_here(self) -> dict[str, Any]:

@@ -132,7 +132,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "Checks that found different hashes or conflicting logs."),
     ("consistency_rebuilds", "kvstore_consistency_rebuilds",
      "Local replicas that a check stopped for rebuilding."),
-    ("damaged_records", "kvstore_storage_damaged_records", "Stored records that failed their checksum."),
+    ("damaged_records", "kvstore_storage_damaged_records", "Times a replica met a damaged or missing record."),
     ("slow_requests", "kvstore_slow_requests",
      "Frames that exceeded --slow-request-ms on the leader, logged or not."),
     ("stream_operations", "kvstore_stream_operations", "Operations served over client streams."),
@@ -174,6 +174,7 @@ _HISTOGRAMS: tuple[tuple[str, str, str], ...] = (
 )
 
 # name -> (label, help). A source returns {label value: number}, or {"": number} if there is no label.
+# Several labels, and their values, are joined by commas.
 _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_queue_depth": ("queue", "Queue length: staged and reads (frames), proposed (entries)."),
     "kvstore_queue_bytes": ("queue", "Queued bytes: log, table (unflushed state), peers."),
@@ -187,6 +188,15 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_storage_bytes": ("kind", "Sizes on disk: log_file, log_used, state_file, state_used, ..."),
     "kvstore_disk_bytes": ("kind", "The data directory's file system: free, size."),
     "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
+    "kvstore_disk_findings": (
+        "file,repair",
+        "Damaged replicas and files that are unrepaired, or were repaired in the last 3 days. Survives restarts.",
+    ),
+    "kvstore_scrub_age_seconds": ("", "Time since the last full scrub pass ended, or else since the node started."),
+    "kvstore_scrub_age_limit_seconds": ("", "The age above which the scrub is overdue; 0 if it is turned off."),
+    "kvstore_scrub_bytes": ("", "Bytes that the scrub has read."),
+    "kvstore_scrub_passes": ("", "Full scrub passes over the node's files."),
+    "kvstore_storage_protected": ("", "1 once a missing record would be detected; 0 for a while after an upgrade."),
     "kvstore_log_wait_seconds": (
         "",
         "Age of the oldest unsynced log write. Above 2, the node transfers its leaderships.",
@@ -260,6 +270,8 @@ _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as coun
         "kvstore_keyspace_refused_operations",
         "kvstore_keyspace_shed_cost",
         "kvstore_peer_bytes",
+        "kvstore_scrub_bytes",
+        "kvstore_scrub_passes",
     }
 )
 
@@ -410,9 +422,10 @@ class _NodeCollector(Collector):
             yield HistogramMetricFamily(name, text, buckets=histogram.cumulative(), sum_value=histogram.sum)
         for name, (label, text) in _GAUGES.items():
             family = CounterMetricFamily if name in _CUMULATIVE else GaugeMetricFamily
-            values = family(name, text, labels=(label,) if label else ())
+            labels = label.split(",") if label else []
+            values = family(name, text, labels=labels)
             for value, number in sorted(metrics.gauge(name).items()):
-                values.add_metric((value,) if label else (), number)
+                values.add_metric(value.rsplit(",", len(labels) - 1) if labels else (), number)
             yield values
         yield from self._requests()
         yield from self._etcd_requests()

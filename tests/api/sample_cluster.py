@@ -41,6 +41,7 @@ class SampleCluster:
         self.draining: set[str] = set()
         self.states: dict[str, str] = {}
         self.clocks: dict[str, int] = {}  # ms ahead
+        self.disks: dict[str, dict[str, Any]] = {}  # as DiskReport.summary has them
         self.version = 1
         self.looks = 0
         self.totals = dict.fromkeys(self.names, (0, 0))
@@ -151,6 +152,7 @@ class SampleCluster:
             "bounds": BOUNDS,
             "failed": [],
             "damaged": [],
+            "disk": self.disks.get(name),
             "disk_full": False,
         }
 

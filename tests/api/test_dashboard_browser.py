@@ -24,6 +24,7 @@ from kvstore.api.app import build_app
 from kvstore.api.dashboard.events import BEAT_SECONDS, GATHER_SECONDS_MAX, MAP_SECONDS
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.api.http.server import ApiRunner
+from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import Compacted
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
@@ -170,6 +171,23 @@ async def test_security_banner(look: Looker, tmp_path: Path) -> None:
         page = await look.open(cluster.endpoints[0])
         await says(page, "#nodes", "n1")
         assert await page.locator("#security").is_hidden()
+        await page.close()
+
+
+@pytest.mark.slow
+async def test_disk_damage_and_its_repair(look: Looker) -> None:
+    async with LocalCluster(nodes=2) as cluster:
+        page = await look.open(cluster.endpoints[0])
+        await says(page, "#nodes", "n2")
+        assert await page.locator("#damage").is_hidden()
+        health = cluster.nodes["n2"].host.environment.disk_health
+        health.add(LOG_FILE, NO_SHARD, "the key b'secret'", Repair.REWRITTEN)
+        await says(page, "#verdict", "n2: disk damage repaired")
+        await says(page, "#events", "n2 repaired the damage in log/data.mdb: the file was rewritten")
+        health.add(STATE_FILE, 99, "the key b'secret'", Repair.NO_COPY)
+        await says(page, "#nodes", "disk damaged")
+        await says(page, "#damage li:first-child", "n2 state/data.mdb, shard 99: there is no other replica")
+        assert "secret" not in await page.locator("body").inner_text()
         await page.close()
 
 

@@ -12,6 +12,7 @@ from kvstore.cli.diagnosis.doctor import diagnose, summary
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.test_doctor import checks, evidence
+from tests.cli.test_doctor_damage import damage, disk
 from tests.cli.test_heavy_keyspaces import THROTTLED, row
 
 DAY = 86_400
@@ -86,6 +87,9 @@ ALERTS = {
     "KvstoreReplicaStopped": ("replica_failed", lambda: replica(problem="corrupt")),
     "KvstoreReplicasInconsistent": ("inconsistent", lambda: having(statuses={"n2": {"inconsistent_shards": [REPORT]}})),
     "KvstoreReplicaRebuilt": ("replica_rebuilt", lambda: counting("consistency_rebuilds", 1)),
+    "KvstoreDiskDamaged": ("damage", lambda: node_with(disk=disk(damage("waiting")))),
+    "KvstoreDiskDamageRepaired": ("damage_repaired", lambda: node_with(disk=disk(damage("rebuilt")))),
+    "KvstoreScrubOverdue": ("scrub_overdue", lambda: node_with(disk=disk(age_seconds=3 * DAY))),
     "KvstoreUnderReplicated": ("under_replicated", killed),
     "KvstoreFsyncSlow": ("fsync", lambda: counting("fsync_seconds", 1)),
     "KvstoreDiskNearlyFull": ("disk", lambda: node_with(used_bytes=86, capacity_bytes=100)),

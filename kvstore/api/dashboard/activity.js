@@ -1,6 +1,6 @@
 /* The event timeline, the event list and the placement operators. */
-const LANES = [["member", "nodes"], ["leader", "leaders"], ["split", "splits, merges"], ["replicas", "replicas"]];
-const LANE_OF = { member: 0, leader: 1, leaderless: 1, split: 2, merge: 2, replicas: 3 };
+const LANES = [["member", "nodes"], ["leader", "leaders"], ["split", "splits, merges"], ["replicas", "replicas"], ["damage", "disk damage"]];
+const LANE_OF = { member: 0, leader: 1, leaderless: 1, split: 2, merge: 2, replicas: 3, damage: 4 };
 const SHOWN_MAX = 120;
 let minutes = 15, marks = [];
 

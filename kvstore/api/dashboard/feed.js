@@ -61,7 +61,7 @@ function takeHello(hello) {
   cluster.version = -1;
   cluster.skew = hello.at_ms - Date.now();
   cluster.series = hello.series.length >= cluster.series.length ? hello.series : cluster.series;
-  cluster.events = [...hello.events].reverse();
+  cluster.events = [...hello.events].reverse().sort(newestFirst);
 }
 
 function takeMap(map) {
@@ -88,6 +88,7 @@ function takeBeat(beat) {
     cluster.events.unshift(event);
     if (event.level === "bad") byId("said").textContent = event.text;
   }
+  cluster.events.sort(newestFirst);
   cluster.events.length = Math.min(cluster.events.length, EVENTS_MAX);
   derive();
   changed();
@@ -106,7 +107,7 @@ function derive() {
   const isUp = (name) => { const node = cluster.places.get(name); return Boolean(node) && node.state.up; };
   cluster.shards.forEach((shard, index) => {
     if (hot?.data_bytes.length) Object.assign(shard, { bytes: hot.data_bytes[index], reads: hot.reads[index], writes: hot.writes[index] });
-    const up = shard.voters.filter(isUp).length;
+    const up = shard.voters.filter((name) => isUp(name) && !unrepaired(cluster.places.get(name)).some((one) => one.shard === shard.id)).length;
     if (!isUp(shard.lastLeader)) shard.trouble = TROUBLE.leaderless;
     else if (shard.voters.length && up <= shard.voters.length / 2) shard.trouble = TROUBLE.quorum;
     else if (up < shard.voters.length) shard.trouble = TROUBLE.missing;
@@ -122,11 +123,16 @@ function derive() {
   });
 }
 
+const newestFirst = (a, b) => b.at_ms - a.at_ms; // events of disk damage can arrive long after their time
+const findingsOf = (node) => node.disk?.findings ?? [];
+const unrepaired = (node) => findingsOf(node).filter((one) => !one.repaired_ms);
+
 function stateOf(node) {
   if (node.state === "dead" || node.state === "left") return { text: node.state, level: "bad", up: false };
   if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "unreachable", level: "bad", up: false };
   if (node.state === "suspect") return { text: "suspect", level: "warning", up: true };
   if (node.disk_full) return { text: "disk full", level: "bad", up: true };
+  if (unrepaired(node).length) return { text: "disk damaged", level: "bad", up: true };
   if (node.disk_slow) return { text: "disk slow", level: "warning", up: true };
   if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "recovering", level: "warning", up: true };
   if (node.slow) return { text: "slow", level: "warning", up: true };

@@ -1,4 +1,6 @@
 /* The status line, the cluster totals and the node table. WARN comes from warn_levels.py. */
+const isScrubOverdue = ({ disk }) => Boolean(disk) && disk.scrub.age_limit_seconds > 0 && disk.scrub.age_seconds > disk.scrub.age_limit_seconds;
+
 function issues() {
   const found = [];
   const add = (level, text, action) => found.push({ level, text, action });
@@ -16,6 +18,8 @@ function issues() {
     if (node.state.level !== "good") add(node.state.level, `${node.name}: ${node.state.text}`, show);
     const used = node.capacity_bytes ? node.used_bytes / node.capacity_bytes : 0;
     if (used > WARN.disk_used && !node.disk_full) add("warning", `${node.name}: disk ${Math.round(used * 100)}% full`, show);
+    if (findingsOf(node).length && !unrepaired(node).length) add("warning", `${node.name}: disk damage repaired`, () => byId("damage").scrollIntoView({ block: "center" }));
+    if (isScrubOverdue(node)) add("warning", `${node.name}: scrub overdue`, show);
     const off = (node.clock_ms ?? median) - median;
     if (Math.abs(off) > WARN.clock_ms) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
     if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
@@ -87,7 +91,7 @@ const NODE_CELLS = [
   ["Writes/s", (node) => [count(node.writes)], (node) => [count(node.writes)]],
   ["Write p99", (node) => [millis(node.commit_p99_ms)], (node) => [node.commit_p99_ms]],
   ["Fsync p99", (node) => [millis(node.fsync_p99_ms)], (node) => [node.fsync_p99_ms]],
-  ["Disk", (node) => diskCell(node), (node) => [node.used_bytes, node.capacity_bytes, node.disk_full]],
+  ["Disk", (node) => [...diskCell(node), ...scrubNotes(node).map((text) => el("span", { class: "scrub" }, text))], (node) => [node.used_bytes, node.capacity_bytes, node.disk_full, scrubNotes(node)]],
   ["Round trip", roundTrip, roundTrip],
   ["Uptime", (node) => [duration(node.uptime_ms)], (node) => [duration(node.uptime_ms)]],
 ];
@@ -99,6 +103,28 @@ function diskCell(node) {
   const cell = meter(share, `${Math.round(share * 100)}%`, { level });
   cell.title = `${bytes(node.used_bytes)} of ${bytes(node.capacity_bytes)}`;
   return [cell];
+}
+
+function scrubNotes({ disk }) {
+  if (!disk) return [];
+  const { interval_seconds, finished_ms, age_seconds } = disk.scrub;
+  const [size, unit] = [[86_400, "d"], [3_600, "h"], [60, "m"]].find(([seconds]) => age_seconds >= seconds) ?? [60, "m"];
+  const scrub = !interval_seconds ? "scrub off" : finished_ms ? `scrubbed ${Math.floor(age_seconds / size)}${unit} ago` : "not scrubbed yet";
+  return disk.scrub.protected ? [scrub] : [scrub, "not fully protected"];
+}
+
+const FINDINGS_SHOWN_MAX = 12;
+/* Unrepaired damage first, then the newest. */
+function showDamage() {
+  const all = cluster.nodes.flatMap((node) => findingsOf(node).map((one) => ({ ...one, node: node.name, when: ago(one.repaired_ms || one.found_ms) })));
+  all.sort((a, b) => Boolean(a.repaired_ms) - Boolean(b.repaired_ms) || b.found_ms - a.found_ms);
+  byId("damage").hidden = !all.length;
+  fill(byId("damage"), JSON.stringify(all), () => [
+    ...all.slice(0, FINDINGS_SHOWN_MAX).map((one) => el("li", {},
+      el("span", { class: `pill ${one.repaired_ms ? "warning" : "bad"}` }, one.repaired_ms ? "repaired" : "damaged"),
+      " ", el("b", {}, one.node), ` ${one.text} `, el("span", { class: "dim" }, one.when))),
+    all.length > FINDINGS_SHOWN_MAX && el("li", { class: "dim" }, `and ${all.length - FINDINGS_SHOWN_MAX} more: see kvctl doctor`),
+  ]);
 }
 
 const NUMERIC = new Set(["Reads/s", "Writes/s", "Write p99", "Fsync p99", "Round trip", "Uptime"]);
@@ -121,4 +147,5 @@ onChange(() => {
   showVerdict();
   showSums();
   showNodes();
+  showDamage();
 });

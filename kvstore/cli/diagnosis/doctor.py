@@ -22,8 +22,8 @@ from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.ids import META_SHARD
 from kvstore.cli import failure
-from kvstore.cli.diagnosis import doctor_recent, doctor_refusals, doctor_workflows
-from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather
+from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather, shards_text
 from kvstore.cli.diagnosis.observed import NodeSeen, Observed, ShardSeen, Trouble
 from kvstore.cli.records import typed
 from kvstore.cli.render import bytes_text, counted, duration_text, print_json
@@ -33,7 +33,6 @@ from kvstore.recovery.findings import listing
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
-NAMED_MAX = 6
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 
 
@@ -42,9 +41,9 @@ MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
-    Checks every condition that has a node alert or refuses requests: quorums, replicas, disks, clocks, overload,
-    certificates, credentials, archives and the keyspaces' limits. It also looks for paused and overdue workflow runs in
-    the selected keyspace. Exits with 0 if there are no problems, or else 1.
+    Checks every condition that has a node alert or refuses requests: quorums, replicas, full or damaged disks, clocks,
+    overload, certificates, credentials, archives and the keyspaces' limits. It also looks for paused and overdue
+    workflow runs in the selected keyspace. Exits with 0 if there are no problems, or else 1.
     Remarks do not affect the exit code. They include missing protections, and checks that had to be skipped.
     """
     evidence = await gather(target)
@@ -64,11 +63,15 @@ def diagnose(evidence: Evidence) -> list[Finding]:
     """Run all checks and return the findings, most severe first."""
     checks = (
         _quorums,
+        doctor_damage.quorums,
         _leaders,
         _cut_off,
         _nodes,
         _late,
         _disks,
+        doctor_damage.unrepaired,
+        doctor_damage.repaired,
+        doctor_damage.scrubs,
         _inconsistent,
         _recovery,
         _replicas,
@@ -126,7 +129,7 @@ def _without_quorum(observed: Observed) -> list[ShardSeen]:
 
 def _leaders(evidence: Evidence) -> Iterator[Finding]:
     observed = evidence.observed
-    stuck = {shard.id for shard in _without_quorum(observed)}
+    stuck = {shard.id for shard in _without_quorum(observed)} | doctor_damage.stopped_shards(evidence).keys()
     shards = [shard for shard in observed.shards if shard.trouble == Trouble.LEADERLESS and shard.id not in stuck]
     if shards:
         yield Finding(
@@ -145,6 +148,7 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
 def _cut_off(evidence: Evidence) -> Iterator[Finding]:
     """Replicas that know no leader although the routes show one. This also covers the meta group."""
     known = {shard.id for shard in evidence.observed.shards if shard.trouble >= Trouble.NO_QUORUM}
+    known |= doctor_damage.stopped_shards(evidence).keys()
     for name, status in sorted(evidence.statuses.items()):
         replicas = [one for one in status.get("shards", ()) if one["id"] not in known and not one.get("problem")]
         if shards := [one["id"] for one in replicas if one.get("leader", "") is None]:
@@ -260,7 +264,10 @@ def _recovery(evidence: Evidence) -> Iterator[Finding]:
 
 def _replicas(evidence: Evidence) -> Iterator[Finding]:
     for name in evidence.observed.nodes:
+        explained = doctor_damage.unrepaired_shards(evidence, name)
         for replica in _replicas_of(evidence, name):
+            if replica["id"] in explained:
+                continue
             if replica.get("problem"):
                 yield Finding(
                     check="replica_failed",
@@ -624,10 +631,7 @@ def _grouped(observed: Observed, shards: Iterable[ShardSeen]) -> list[tuple[tupl
 
 
 def _named(shards: Sequence[ShardSeen]) -> str:
-    if len(shards) == 1:
-        return f"shard {shards[0].id}"
-    names = ", ".join(str(shard.id) for shard in shards[:NAMED_MAX])
-    return f"{len(shards):,} shards ({names}{', ...' if len(shards) > NAMED_MAX else ''})"
+    return shards_text([shard.id for shard in shards])
 
 
 # -- output

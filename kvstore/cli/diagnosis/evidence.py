@@ -26,6 +26,7 @@ from kvstore.runs.backlog import Backlog, survey
 from kvstore.runs.keys import ROOT
 
 GATHER_SECONDS = 5.0
+NAMED_MAX = 6
 BAD, WARNING, REMARK = "bad", "warning", "remark"
 
 # The checks that need each source
@@ -34,6 +35,7 @@ OF_HEALTH = (
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials",
 )  # fmt: skip
 OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
+OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
@@ -74,6 +76,18 @@ class Evidence:
     own_certificate_seconds: float | None = None  # until --cert-file expires
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
     skipped: list[Skipped] = field(default_factory=list)
+
+    def disk_of(self, name: str) -> Mapping[str, Any] | None:
+        """The `disk` section of the node's status, or else its summary in the status update. None before 0.5."""
+        disk: Mapping[str, Any] | None = self.statuses.get(name, {}).get("disk")
+        return disk or self.observed.nodes[name].row.get("disk")
+
+
+def shards_text(shards: Sequence[int]) -> str:
+    if len(shards) == 1:
+        return f"shard {shards[0]}"
+    named = ", ".join(map(str, shards[:NAMED_MAX]))
+    return f"{len(shards):,} shards ({named}{', ...' if len(shards) > NAMED_MAX else ''})"
 
 
 async def gather(target: Target) -> Evidence:
@@ -168,13 +182,16 @@ async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
     name, skipped = reached.name, evidence.skipped
     if not reached.status:
         remedy = "once the node runs, add an address at which it answers to --endpoints"
-        skipped.append(Skipped((*OF_STATUS, *OF_SHARDS), reached.why, remedy, name))
+        of_disk = () if evidence.disk_of(name) else OF_DISK
+        skipped.append(Skipped((*OF_STATUS, *OF_SHARDS, *of_disk), reached.why, remedy, name))
         return
     evidence.statuses[name] = reached.status
+    why = f"version {reached.status.get('version')} does not report this"
+    if "disk" not in reached.status:
+        skipped.append(Skipped(OF_DISK, why, "upgrade to 0.5: docs/upgrades.md", name))
     if "health" not in reached.status:
         fields = {"inconsistent": "inconsistent_shards", "security": "security", "recovery": "recovery_reports"}
         missing = [check for check, needed in fields.items() if needed not in reached.status]
-        why = f"version {reached.status.get('version')} does not report this"
         skipped.append(Skipped((*missing, *OF_HEALTH), why, "upgrade to 0.4: docs/upgrades.md", name))
     shards = await reached.shards(rest)
     if shards is None:

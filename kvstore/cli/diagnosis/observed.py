@@ -55,6 +55,7 @@ class NodeSeen:
     is_up: bool
     leaders: int = 0
     replicas: int = 0
+    unrepaired: frozenset[int] = frozenset()  # the shards whose replicas here are damaged
 
 
 @dataclass(slots=True)
@@ -108,7 +109,7 @@ class Observed:
     def take(self, event: str, body: dict[str, Any]) -> bool:
         """Apply an event. Returns True for a status update ("beat")."""
         if event == "hello":
-            self.hello, self.events = body, body["events"][::-1][:EVENTS_MAX]
+            self.hello, self.events = body, _newest_first(body["events"][::-1])
             if len(body["series"]) >= len(self.series):
                 self.series[:] = body["series"]
         elif event == "map":
@@ -119,7 +120,7 @@ class Observed:
             if not self.series or self.series[-1]["at_ms"] != body["at_ms"]:  # the first beat may be in hello's series
                 self.series.append({name: body[name] for name in SERIES_FIELDS})
                 del self.series[:-SERIES_MAX]
-            self.events = [*body["events"][::-1], *self.events][:EVENTS_MAX]
+            self.events = _newest_first([*body["events"][::-1], *self.events])
             self._derive()
             return True
         return False
@@ -150,7 +151,7 @@ class Observed:
         return name is not None and name in self.nodes and self.nodes[name].is_up
 
     def _trouble_of(self, shard: ShardSeen) -> Trouble:
-        up = sum(map(self.is_up, shard.voters))
+        up = sum(self.is_up(name) and shard.id not in self.nodes[name].unrepaired for name in shard.voters)
         if not self.is_up(shard.last_leader):
             return Trouble.LEADERLESS
         if shard.voters and up <= len(shard.voters) // 2:
@@ -158,6 +159,11 @@ class Observed:
         if up < len(shard.voters):
             return Trouble.REPLICA_DOWN
         return Trouble.LEARNING if shard.learners else Trouble.NONE
+
+
+def _newest_first(events: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Events of disk damage can arrive long after their time."""
+    return sorted(events, key=lambda event: -event["at_ms"])[:EVENTS_MAX]
 
 
 def _shards_of(body: Mapping[str, Any]) -> list[ShardSeen]:
@@ -181,8 +187,10 @@ def _shards_of(body: Mapping[str, Any]) -> list[ShardSeen]:
 
 def _node_of(row: Mapping[str, Any]) -> NodeSeen:
     def seen(text: str, level: str, *, is_up: bool = True) -> NodeSeen:
-        return NodeSeen(row["name"], row, text, level, is_up)
+        return NodeSeen(row["name"], row, text, level, is_up, unrepaired=unrepaired)
 
+    findings = (row.get("disk") or {}).get("findings", ())  # not reported before version 0.5
+    unrepaired = frozenset(one["shard"] for one in findings if not one["repaired_ms"])
     if row["state"] in ("dead", "left"):
         return seen(row["state"], "bad", is_up=False)
     if row["answers"] is False:
@@ -191,6 +199,8 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
         return seen("suspect", "warning")
     if row["disk_full"]:
         return seen("disk full", "bad")
+    if unrepaired:
+        return seen("disk damaged", "bad")
     if row.get("disk_slow"):  # not reported by version 0.1
         return seen("disk slow", "warning")
     if row["failed"] or row["damaged"]:

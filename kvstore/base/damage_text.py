@@ -1,0 +1,38 @@
+"""The words for disk damage that the event log, the dashboard and `kvctl doctor` share.
+
+Invariant: no text here contains a finding's detail, which may quote a key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvstore.base.damage import NO_SHARD, Repair
+
+RECENT_MS = 3 * 86_400_000  # how long repaired damage is reported; enough to outlast a weekend
+
+_REPAIRS: Mapping[str, str] = {
+    Repair.WAITING: "the replica waits for another one to lead",
+    Repair.REBUILDING: "the replica is being rebuilt",
+    Repair.NO_COPY: "there is no other replica, so only a backup can help",
+    Repair.REBUILT: "the replica was rebuilt",
+    Repair.REMOVED: "the replica was removed from the node",
+    Repair.REWRITTEN: "the file was rewritten from its intact records",
+    Repair.REPLACED: "the directory was set aside, and the node joined as a new member",
+}
+
+
+def is_current(repaired_ms: int, now_ms: int) -> bool:
+    """Whether a finding is unrepaired, or was repaired recently."""
+    return not repaired_ms or now_ms - repaired_ms < RECENT_MS
+
+
+def repair_text(repair: str) -> str:
+    """A later release's state is shown by its name."""
+    return _REPAIRS.get(repair, repair)
+
+
+def place_text(file: str, shard: int) -> str:
+    """`file` is empty if it is not known."""
+    file = file or "the data directory"
+    return file if shard == NO_SHARD else f"{file}, shard {shard}"

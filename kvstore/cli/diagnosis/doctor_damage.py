@@ -1,0 +1,197 @@
+"""The checks of `kvctl doctor` on damaged disks and the scrub (admin/disk_report).
+
+Invariant: no advice removes a replica or a directory while damage is unrepaired, because it may be the best copy.
+Invariant: a finding's detail may quote a key, so it is printed without control characters.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from kvstore.base.damage import NO_SHARD, Repair
+from kvstore.base.damage_text import is_current, place_text, repair_text
+from kvstore.base.ids import META_SHARD
+from kvstore.cli.diagnosis.evidence import BAD, NAMED_MAX, REMARK, WARNING, Evidence, Finding, shards_text
+from kvstore.cli.render import duration_text
+
+Damage = Mapping[str, Any]  # an element of `disk.findings` in a node's status
+
+
+def _disks(evidence: Evidence) -> dict[str, Mapping[str, Any]]:
+    return {name: disk for name in sorted(evidence.observed.nodes) if (disk := evidence.disk_of(name))}
+
+
+def unrepaired_shards(evidence: Evidence, name: str) -> set[int]:
+    return {one["shard"] for one in (evidence.disk_of(name) or {}).get("findings", ()) if not one["repaired_ms"]}
+
+
+def unrepaired(evidence: Evidence) -> Iterator[Finding]:
+    """One finding for each node, file and state of repair."""
+    for name, disk in _disks(evidence).items():
+        for found in _grouped([one for one in disk["findings"] if not one["repaired_ms"]]):
+            first = found[0]
+            steps = _restore_steps(evidence, name, found) if first["repair"] == Repair.NO_COPY else _wait_steps(name)
+            yield Finding(
+                check="damage",
+                level=BAD,
+                what=f"the disk of {name} is damaged: {_place(found)}: {_repair(first)}",
+                why=f"found {_ago(evidence, first['found_ms'])}{_detail(first)}",
+                next=[*steps, "KvstoreDiskDamaged in docs/alerts.md"],
+            )
+
+
+def _wait_steps(name: str) -> list[str]:
+    return [
+        "kvctl doctor  # the repair is automatic while a majority of the shard's replicas is intact",
+        f"on {name}: dmesg | grep -i error; smartctl -a /dev/...",
+    ]
+
+
+def _restore_steps(evidence: Evidence, name: str, found: Sequence[Damage]) -> list[str]:
+    damaged = {one["shard"] for one in found}
+    keyspaces = sorted({shard.keyspace for shard in evidence.observed.shards if shard.id in damaged})
+    steps = [
+        f"keep the data directory of {name}: it is the only copy",
+        "kvctl restore BACKUP  # a backup or an archive, into a new cluster on a good disk",
+    ]
+    if META_SHARD not in damaged:
+        steps += [
+            f"kvctl restore BACKUP --only {shlex.quote(keyspace)} --as NEW_NAME  # or beside it, in this cluster"
+            for keyspace in keyspaces[:NAMED_MAX]
+        ]
+    return steps
+
+
+def repaired(evidence: Evidence) -> Iterator[Finding]:
+    """One finding for each node."""
+    now_ms = evidence.observed.beat["at_ms"]
+    for name, disk in _disks(evidence).items():
+        recent = [one for one in disk["findings"] if one["repaired_ms"] and is_current(one["repaired_ms"], now_ms)]
+        if not recent:
+            continue
+        last = max(recent, key=lambda one: one["repaired_ms"])
+        repairs = "; ".join(f"{_place(found)}: {_repair(found[0])}" for found in _grouped(recent))
+        yield Finding(
+            check="damage_repaired",
+            level=WARNING,
+            what=f"damage on the disk of {name} was repaired: {repairs}",
+            why=f"the disk may be failing, so replace it; last repaired {_ago(evidence, last['repaired_ms'])}"
+            + _detail(last),
+            next=[
+                f"on {name}: dmesg | grep -i error; smartctl -a /dev/...",
+                "to replace the disk: KvstoreDiskDamageRepaired in docs/alerts.md",
+            ],
+        )
+
+
+def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple[str, ...]]]:
+    """The shards that damage has left without a majority, each with its damaged voters and those that are down.
+
+    A sole voter's damage is reported by `unrepaired` alone. While a replica leads, only stopped replicas count, because
+    the others still follow it.
+    """
+    observed = evidence.observed
+    damaged = {name: unrepaired_shards(evidence, name) for name in observed.nodes}
+    voters = {shard.id: shard.voters for shard in observed.shards}
+    voters[META_SHARD] = []  # it has no route
+    led, failed = set(), set()
+    for name, status in evidence.statuses.items():
+        for replica in status.get("shards", ()):
+            if replica.get("damaged"):  # it lost part of its log, and does not vote
+                damaged.setdefault(name, set()).add(replica["id"])
+            if replica.get("problem"):
+                failed.add((name, replica["id"]))
+            elif replica.get("role") == "leader":
+                led.add(replica["id"])
+            if replica["id"] == META_SHARD and replica.get("role") != "learner":
+                voters[META_SHARD].append(name)
+    stopped = {}
+    for shard in sorted(set().union(*damaged.values())):
+        names = sorted(voters.get(shard, ()))
+        bad = tuple(name for name in names if shard in damaged.get(name, ()))
+        if shard in led:
+            bad = tuple(name for name in bad if (name, shard) in failed)
+        down = tuple(name for name in names if name not in bad and not observed.is_up(name))
+        if bad and len(names) > 1 and len(names) - len(bad) - len(down) <= len(names) // 2:
+            stopped[shard] = bad, down
+    return stopped
+
+
+def quorums(evidence: Evidence) -> Iterator[Finding]:
+    shards: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}
+    for shard, nodes in stopped_shards(evidence).items():
+        shards.setdefault(nodes, []).append(shard)
+    for (bad, down), stopped in shards.items():
+        start = [f"first start {', '.join(down)} again (systemctl start kvstore)"] if down else []
+        yield Finding(
+            check="damaged_quorum",
+            level=BAD,
+            what=f"{shards_text(stopped)} can't be read or written: damaged on {', '.join(bad)}"
+            + (f", and down on {', '.join(down)}" if down else ""),
+            why="the intact replicas are no majority and may lack acknowledged writes, so nothing is rebuilt from them",
+            next=[
+                *start,
+                "keep every data directory, and do not remove these replicas or their nodes",
+                "if it persists: restore a backup, or kvctl recover --help; see docs/recovery.md",
+            ],
+        )
+
+
+def scrubs(evidence: Evidence) -> Iterator[Finding]:
+    states = {name: disk["scrub"] for name, disk in _disks(evidence).items()}
+    for name, scrub in states.items():
+        if 0 < scrub["age_limit_seconds"] < scrub["age_seconds"]:
+            age = duration_text(scrub["age_seconds"])
+            since = f"its last full pass ended {age} ago" if scrub["finished_ms"] else f"no pass has ended in {age}"
+            yield Finding(
+                check="scrub_overdue",
+                level=WARNING,
+                what=f"the scrub of {name} is overdue: {since}",
+                why="damage to data that nobody reads stays unnoticed, and a second replica may be damaged meanwhile",
+                next=["KvstoreScrubOverdue in docs/alerts.md"],
+            )
+    if off := [name for name, scrub in states.items() if not scrub["interval_seconds"]]:
+        yield Finding(
+            check="scrub_off",
+            level=REMARK,
+            what=f"the scrub is turned off on {', '.join(off)}",
+            why="damage is found only when the data is read or its replicas are compared",
+            next=["restart one node at a time without --scrub-seconds 0"],
+        )
+    if exposed := [name for name, scrub in states.items() if not scrub["protected"]]:
+        yield Finding(
+            check="unprotected",
+            level=REMARK,
+            what=f"the files of {', '.join(exposed)} are not fully protected yet",
+            why="a record that an earlier release wrote can still go missing unnoticed; protection is added in the "
+            "background",
+            next=["finish the upgrade of all nodes, then wait: docs/upgrades.md"],
+        )
+
+
+def _grouped(findings: Sequence[Damage]) -> list[list[Damage]]:
+    groups: dict[tuple[str, str], list[Damage]] = {}
+    for one in findings:
+        groups.setdefault((one["file"], one["repair"]), []).append(one)
+    return list(groups.values())
+
+
+def _place(found: Sequence[Damage]) -> str:
+    shards = sorted({one["shard"] for one in found} - {NO_SHARD})
+    return place_text(found[0]["file"], NO_SHARD) + (f", {shards_text(shards)}" if shards else "")
+
+
+def _repair(damage: Damage) -> str:
+    return f"{repair_text(damage['repair'])} ({damage['repair']})"
+
+
+def _ago(evidence: Evidence, at_ms: int) -> str:
+    return f"{duration_text(max(0, evidence.observed.beat['at_ms'] - at_ms) / 1_000)} ago"
+
+
+def _detail(damage: Damage) -> str:
+    """Empty unless the caller has the admin role."""
+    text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in damage.get("detail", ""))
+    return f": {text}" if text else ""

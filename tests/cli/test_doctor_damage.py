@@ -1,0 +1,117 @@
+"""What kvctl doctor says about damaged disks and the scrub."""
+
+import pytest
+
+from kvstore.base.damage import STATE_FILE, Repair
+from kvstore.base.damage_text import RECENT_MS, repair_text
+from kvstore.cli.diagnosis.doctor import diagnose
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
+from kvstore.cli.diagnosis.observed import Trouble
+from tests.api.sample_cluster import SampleCluster
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
+from tests.cli.test_doctor import checks, evidence
+
+
+def damage(repair, shard=2, **fields):
+    repaired_ms = 20 if Repair(repair).is_done else 0
+    return {"file": STATE_FILE, "shard": shard, "found_ms": 10, "repair": repair, "repaired_ms": repaired_ms} | fields
+
+
+def disk(*findings, **scrub):
+    usual = {"finished_ms": 1, "protected": True, "interval_seconds": 86_400, "age_limit_seconds": 172_800}
+    return {"findings": list(findings), "scrub": usual | {"age_seconds": 5} | scrub}
+
+
+def seen(*, nodes=3, down=(), at_ms=1_000, **disks):
+    """As `kvctl top` has it, without the nodes' statuses."""
+    cluster = SampleCluster(nodes=nodes, shards=2)
+    cluster.disks = disks
+    for name in down:
+        cluster.kill(name)
+    return evidence(cluster, at_ms=at_ms)
+
+
+def only(check, found):
+    (finding,) = [one for one in diagnose(found) if one.check == check]
+    return finding
+
+
+@pytest.mark.parametrize("repair", Repair)
+def test_each_repair_is_named_with_its_node_file_and_shard(repair):
+    found = seen(n2=disk(damage(repair.value)))
+    expected = ("damage_repaired", WARNING) if repair.is_done else ("damage", BAD)
+    assert checks(found) == [expected]
+    assert repair_text(repair) != repair
+    assert all(part in diagnose(found)[0].what for part in ("n2", STATE_FILE, "shard 2", f"({repair})"))
+
+
+def test_only_repaired_damage_is_forgotten():
+    found = seen(at_ms=20 + RECENT_MS, n1=disk(damage("rebuilt")), n2=disk(damage("waiting")))
+    assert checks(found) == [("damage", BAD)]
+
+
+def test_many_shards_make_one_finding():
+    found = seen(n2=disk(*(damage("rebuilding", shard) for shard in range(10, 40))))
+    assert "30 shards (10, 11, 12, 13, 14, 15, ...)" in only("damage", found).what
+
+
+def test_the_only_copy_is_restored_and_never_removed():
+    found = seen(nodes=1)
+    stopped = {"id": 2, "problem": "damaged data on disk", "role": "failed"}
+    found.statuses = {"n1": {"shards": [stopped], "disk": disk(damage("no_copy", detail="a\x1b[2J\nb"))}}
+    assert [check for check, level in checks(found) if level == BAD] == ["damage"]
+    finding = only("damage", found)
+    assert any(step.startswith("kvctl restore BACKUP --only default --as") for step in finding.next)
+    assert finding.why.endswith(r"a\x1b[2J\nb")
+
+
+def test_two_damaged_replicas_stop_their_shard():
+    found = seen(n1=disk(damage("waiting")), n2=disk(damage("waiting"), damage("waiting", 3)))
+    assert checks(found) == [("damaged_quorum", BAD), ("damage", BAD), ("damage", BAD)]
+    finding = only("damaged_quorum", found)
+    assert finding.what == "shard 2 can't be read or written: damaged on n1, n2"
+    assert "docs/recovery.md" in finding.next[-1]
+    assert [shard.trouble for shard in found.observed.shards] == [Trouble.NO_QUORUM, Trouble.REPLICA_DOWN]
+    found.statuses = {"n3": {"shards": [{"id": 2, "role": "leader"}]}}  # so both are about to be rebuilt
+    assert "damaged_quorum" not in dict(checks(found))
+    found.statuses |= {name: {"shards": [{"id": 2, "problem": "damaged data on disk"}]} for name in ("n1", "n2")}
+    assert "damaged_quorum" in dict(checks(found))  # an idle leader has not noticed yet
+
+
+def test_a_node_that_is_down_is_started_before_any_recovery():
+    finding = only("damaged_quorum", seen(down=["n3"], n1=disk(damage("waiting"))))
+    assert finding.next[0].startswith("first start n3 again")
+
+
+def test_the_meta_group_can_stop_too():
+    found = seen(n1=disk(damage("waiting", 1)))
+    found.statuses = {
+        name: {"shards": [{"id": 1, "leader": None, "damaged": name == "n2"}]} for name in ("n1", "n2", "n3")
+    }
+    assert only("damaged_quorum", found).what == "shard 1 can't be read or written: damaged on n1, n2"
+    assert "no_leader" not in dict(checks(found))
+
+
+@pytest.mark.parametrize(
+    ("scrub", "expected"),
+    [
+        ({"finished_ms": 0}, []),
+        ({"age_seconds": 172_801}, [("scrub_overdue", WARNING)]),
+        ({"age_seconds": 10**7, "interval_seconds": 0, "age_limit_seconds": 0}, [("scrub_off", REMARK)]),
+        ({"protected": False}, [("unprotected", REMARK)]),
+    ],
+)
+def test_the_scrub(scrub, expected):
+    assert checks(seen(n2=disk(**scrub))) == expected
+
+
+@pytest.mark.slow
+def test_the_command_reports_another_nodes_damage():
+    async def record(cluster):
+        cluster.nodes["n3"].host.environment.disk_health.add(STATE_FILE, 2, "key \x1b[31m", Repair.REBUILT)
+
+    with three_nodes() as cluster:
+        on_loop(cluster, record)
+        output = Kvctl(endpoints_of(cluster))("doctor", exit_code=1).stdout
+    assert "damage on the disk of n3 was repaired: state/data.mdb, shard 2: the replica was rebuilt" in output
+    assert r"key \x1b[31m" in output
