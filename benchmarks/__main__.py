@@ -69,6 +69,8 @@ def refusal(options: argparse.Namespace) -> str | None:
         return None
     if options.against:
         return "the subject regression is not published"
+    if unmarked := [name for name in options.subjects if name not in report.sections(report.page_in(options.into))]:
+        return f"{report.PAGE} needs the markers <!-- begin {unmarked[0]} --> and <!-- end {unmarked[0]} -->"
     if options.scale != "full" and options.into.resolve() == ROOT:
         return "only full runs are published: pass --into DIR to try it on a copy"
     if any(SUBJECTS[name].uses_etcd for name in options.subjects) and not etcd.is_current(etcd.version()):

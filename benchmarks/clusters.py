@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -13,7 +14,8 @@ from urllib.parse import quote
 
 from benchmarks.etcd import Etcd
 from benchmarks.load import VALUE, Sample, closed_loop, key_of, native_call, scattered_keys
-from benchmarks.run import Run
+from benchmarks.processes import output_of
+from benchmarks.run import ROOT, Run
 from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
 from kvstore.meta.settings import Thresholds
@@ -32,6 +34,17 @@ T = TypeVar("T")
 def importing(checkout: Path) -> dict[str, str]:
     """The variables that make Python import this checkout's code, whatever the working directory."""
     return {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
+
+
+async def checkout(run: Run, against: str) -> Path:
+    """A folder with the code of a commit, or `against` itself if it is such a folder."""
+    if Path(against, "kvstore", "__init__.py").exists():  # noqa: ASYNC240
+        return Path(against).resolve()  # noqa: ASYNC240
+    folder, archive = run.new_folder(), run.folder / "commit.tar"
+    await output_of("git", "-C", ROOT, "archive", "-o", archive.absolute(), "--", against, "kvstore", "raft")
+    await output_of("tar", "-xf", archive, "-C", folder)
+    await output_of(sys.executable, "-m", "compileall", "-q", folder)  # once, instead of in every node
+    return folder.resolve()
 
 
 @asynccontextmanager

@@ -142,9 +142,14 @@ def render(page: str, root: Path) -> str:
     return _SECTION.sub(section, page)
 
 
+def page_in(root: Path) -> str:
+    """The page under `root`, which starts as a copy of this checkout's."""
+    return ((root if (root / PAGE).exists() else ROOT) / PAGE).read_text()
+
+
 def publish(name: str, result: Result, root: Path) -> None:
-    """Store the result under `root` and update the page there, which starts as a copy of this checkout's."""
-    page = ((root if (root / PAGE).exists() else ROOT) / PAGE).read_text()
+    """Store the result under `root` and update the page there."""
+    page = page_in(root)
     if name not in sections(page):
         raise ValueError(f"{PAGE} has no markers for {name}")
     for folder in (PUBLISHED, PAGE.parent):

@@ -102,7 +102,7 @@ async def regression(run: Run) -> list[Table]:
     table = Table.of_loads("this checkout", run.options.against)
     async with AsyncExitStack() as stack:
         stores = {}
-        for name, checkout in {"ours": ROOT, "theirs": await _checkout(run, run.options.against)}.items():
+        for name, checkout in {"ours": ROOT, "theirs": await clusters.checkout(run, run.options.against)}.items():
             cluster = await stack.enter_async_context(clusters.kvstore(run, checkout=checkout))
             await clusters.fill(cluster, run.keys)
             stores[name] = checkout, cluster
@@ -111,13 +111,3 @@ async def regression(run: Run) -> list[Table]:
             samples = await run.alternate(sides, rounds=run.size(4, 1))  # each side goes first equally often
             table.add_load(_label(workload, callers), *samples.values())
     return [table]
-
-
-async def _checkout(run: Run, against: str) -> Path:
-    if Path(against, "kvstore", "__init__.py").exists():  # noqa: ASYNC240
-        return Path(against).resolve()  # noqa: ASYNC240
-    folder, archive = run.new_folder(), run.folder / "commit.tar"
-    await output_of("git", "-C", ROOT, "archive", "-o", archive.absolute(), "--", against, "kvstore", "raft")
-    await output_of("tar", "-xf", archive, "-C", folder)
-    await output_of(sys.executable, "-m", "compileall", "-q", folder)  # once, instead of in every node
-    return folder.resolve()

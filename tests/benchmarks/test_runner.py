@@ -16,8 +16,17 @@ PAGE = (ROOT / report.PAGE).read_text()
 
 def test_the_page_equals_the_stored_results():
     assert report.render(PAGE, ROOT) == PAGE
-    assert report.sections(PAGE) == [name for name in SUBJECTS if name != "regression"]
-    assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(report.sections(PAGE))
+    sections = report.sections(PAGE)
+    assert sections == [name for name in SUBJECTS if name in sections]
+    assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(sections)
+
+
+def test_a_subject_without_markers_is_refused_before_it_runs(tmp_path, capsys):
+    (tmp_path / "docs").mkdir()
+    (tmp_path / report.PAGE).write_text("# Benchmarks\n")
+    with pytest.raises(SystemExit):
+        main(["backup", "--smoke", "--publish", "--into", str(tmp_path)])
+    assert "needs the markers <!-- begin backup -->" in capsys.readouterr().err
 
 
 def test_the_page_states_the_quota_that_etcd_gets(tmp_path):
