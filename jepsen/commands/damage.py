@@ -17,8 +17,10 @@ import uvloop
 
 import kvstore
 from jepsen.commands.options import EXIT_CODES
+from jepsen.damage.blocks import Kind
 from jepsen.damage.campaign import RESULTS_FILE, Campaign, Options, tables
 from jepsen.damage.cluster import Program
+from jepsen.damage.inject import File
 from jepsen.damage.rounds import Result
 from jepsen.processors import processors
 
@@ -30,6 +32,11 @@ JOBS_MAX = 16  # one process checks them all
 @click.option("--count", type=click.IntRange(1), default=100, show_default=True, help="Rounds, each with one damage.")
 @click.option("--first", type=click.IntRange(1), default=1, show_default=True, help="Number of the first round.")
 @click.option("--seed", type=int, help="Seed for the data, the damages and the follow-ups.  [default: random]")
+@click.option(
+    "--file", "files", type=click.Choice([one.value for one in File]), multiple=True,
+    help="Damage only this file. Repeatable.",
+)  # fmt: skip
+@click.option("--page", type=click.Choice([one.value for one in Kind]), help="Damage this kind, if the file has one.")
 @click.option("--jobs", type=click.IntRange(1, JOBS_MAX), help="Clusters at a time.  [default: two per CPU]")
 @click.option(
     "--checkout", type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path), metavar="DIR",
@@ -53,6 +60,8 @@ def damage(
     count: int,
     first: int,
     seed: int | None,
+    files: tuple[str, ...],
+    page: str | None,
     jobs: int | None,
     checkout: Path | None,
     scrub_seconds: float,
@@ -71,7 +80,9 @@ def damage(
         raise click.UsageError(f"{folder} is not empty; choose a new or empty directory with --out")
     folder.mkdir(parents=True, exist_ok=True)
     jobs = jobs or min(CLUSTERS_PER_PROCESSOR * processors(), JOBS_MAX)
-    campaign = Campaign(Options(program, seed, range(first, first + count), jobs, patience, folder), _print)
+    chosen, kind = tuple(map(File, files or File)), Kind(page) if page else None
+    options = Options(program, seed, range(first, first + count), chosen, kind, jobs, patience, folder)
+    campaign = Campaign(options, _print)
     click.echo(f"seed {seed}, {count} rounds on {program.root}, results in {folder / RESULTS_FILE}")
     began = time.monotonic()
     try:

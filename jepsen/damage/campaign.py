@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import os
 import random
 import shutil
 import tempfile
@@ -20,8 +21,9 @@ from typing import Any
 
 import orjson
 
+from jepsen.damage.blocks import Kind
 from jepsen.damage.cluster import NAMES, Program, SupervisedCluster
-from jepsen.damage.inject import Damage, Damager
+from jepsen.damage.inject import FILE_BYTES_MAX, Damage, Damager, File
 from jepsen.damage.model import KEYSPACE, LIFE_SECONDS, Model
 from jepsen.damage.outcomes import Outcome, RoundFailed
 from jepsen.damage.rounds import Plan, Result, Round
@@ -44,6 +46,8 @@ class Options:
     program: Program
     seed: int
     rounds: range
+    files: tuple[File, ...]
+    kind: Kind | None
     jobs: int
     patience_seconds: float
     out: Path
@@ -74,10 +78,13 @@ class Campaign:
 
     async def _work(self, series: Iterator[deque[int]]) -> None:
         for numbers in series:
-            results = deque(Result(number, Plan.draw(random.Random(self._seed(number)))) for number in numbers)
+            results = deque(Result(number, self._plan(number)) for number in numbers)
             while results:
                 with tempfile.TemporaryDirectory(prefix="kvstore-damage-") as folder:
                     await self._use_cluster(Path(folder), results)
+
+    def _plan(self, number: int) -> Plan:
+        return Plan.draw(random.Random(self._seed(number)), self._options.files, self._options.kind)
 
     def _seed(self, number: int) -> str:
         return f"{self._options.seed} round {number}"
@@ -126,6 +133,9 @@ class Campaign:
     def _keep(self, folder: Path, result: Result, victim: str) -> None:
         kept = self._options.out / f"round-{result.number}"
         left_out = ("lock.mdb",) if len(self.failures) < KEPT_MAX else ("*.mdb", "journal-*", "backup")
+        for path in folder.rglob("*"):
+            if path.stat().st_size > FILE_BYTES_MAX:
+                os.truncate(path, FILE_BYTES_MAX)
         shutil.copytree(folder, kept, ignore=shutil.ignore_patterns(*left_out))
         document = {"seed": self._options.seed, "node": victim, **_document(result)}
         (kept / "round.json").write_bytes(orjson.dumps(document, option=orjson.OPT_INDENT_2))

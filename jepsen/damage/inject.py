@@ -25,6 +25,8 @@ from jepsen.damage.lmdb_pages import map_pages
 
 SECTOR_BYTES = 512
 COPIES_MAX = 3  # of each file
+FILE_BYTES_MAX = 256 << 20
+"""Only this much of a file is read. After a flipped bit in a meta page, LMDB may write terabytes past its end."""
 PART_WEIGHTS = {Part.HEADER: 3, Part.POINTERS: 1, Part.NODE_HEADER: 2, Part.KEY: 3, Part.VALUE: 2}
 """Values fill most of a page, but only they have always had checksums."""
 KIND_WEIGHTS = {Kind.LEAF: 4, Kind.BRANCH: 2, Kind.RECORD: 4}  # the others have 1
@@ -67,6 +69,15 @@ class Damage:
         return f"{self.harm} in {self.kind} page {self.number} of {self.path}{self.detail and ': '}{self.detail}"
 
 
+def read(path: Path) -> bytes:
+    """Empty if the file is gone: a running node may replace its files."""
+    try:
+        with path.open("rb") as file:
+            return file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
+    except FileNotFoundError:
+        return b""
+
+
 class Damager:
     """Damages the files of one data directory, and keeps the earlier copies that lost writes need."""
 
@@ -77,8 +88,8 @@ class Damager:
     def remember(self) -> None:
         """Copy the files as they are now."""
         for path in (path for file in File for path in file.paths(self._directory)):
-            with suppress(FileNotFoundError):  # a running node may replace its files
-                content, copies = path.read_bytes(), self._earlier(path)
+            with suppress(FileNotFoundError):
+                content, copies = read(path), self._earlier(path)
                 if content not in copies[:1]:
                     self._copies[path] = path.stat().st_ino, [content, *copies][:COPIES_MAX]
 
@@ -88,7 +99,7 @@ class Damager:
 
     def damage(self, rng: random.Random, file: File, harm: Harm, kind: Kind | None = None) -> Damage | None:
         """Damage a block of `kind`, or of a random kind. Return None if the file has no block that would change."""
-        contents = {path: path.read_bytes() for path in file.paths(self._directory)}
+        contents = {path: read(path) for path in file.paths(self._directory)}
         blocks = {path: self._live_blocks(file, content) for path, content in contents.items()}
         places = [(path, block) for path in blocks for block in blocks[path] if kind in (None, block.kind)]
         rng.shuffle(places)
@@ -108,7 +119,7 @@ class Damager:
     def _live_blocks(self, file: File, content: bytes) -> list[Block]:
         if file is not File.JOURNAL:
             return map_pages(content).pages
-        log = b"".join(path.read_bytes() for path in File.LOG.paths(self._directory))
+        log = b"".join(read(path) for path in File.LOG.paths(self._directory))
         return map_blocks(content, stored_position(map_pages(log).records))
 
     def _candidates(
@@ -140,7 +151,7 @@ def remaining_faults(directory: Path) -> Iterator[str]:
     """What is wrong with the structure of the directory's LMDB files, or with their data records and log entries."""
     for file in (File.STATE, File.LOG):
         for path in file.paths(directory):
-            found, name = map_pages(path.read_bytes()), path.relative_to(directory)
+            found, name = map_pages(read(path)), path.relative_to(directory)
             yield from (f"{name}: {fault}" for fault in found.faults)
             for key, record in found.records.items():
                 if SEALED_KEYS[file].fullmatch(key) and crc32(key + record[:-4]).to_bytes(4, "little") != record[-4:]:

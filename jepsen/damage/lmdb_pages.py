@@ -24,6 +24,7 @@ _IN_OVERFLOW = 1
 _NO_PAGE = (1 << 64) - 1
 _PAGE_SIZES = (4_096, 8_192, 16_384, 32_768)
 _DEPTH_MAX = 32
+_LEAKED_PAGES_MAX = 1_024  # a few pages that are neither free nor in use do no harm
 
 
 @dataclass(slots=True)
@@ -46,12 +47,12 @@ class _Walk:
         self._last_key = b""
         self._map = PageMap()
 
-    def _meta(self, offset: int) -> tuple[int, int, int, int] | None:
-        """(transaction, root of the free tree, root of the main tree, record count), or None if it is no meta page."""
+    def _meta(self, offset: int) -> tuple[int, int, int, int, int] | None:
+        """The transaction, the roots of the free and the main tree, the record count and the last page."""
         if len(self._file) < offset + _META.size:
             return None
-        magic, version, _, free, count, main, _, transaction = _META.unpack_from(self._file, offset)
-        return (transaction, free, main, count) if (magic, version) == (_MAGIC, _VERSION) else None
+        magic, version, _, free, count, main, last, transaction = _META.unpack_from(self._file, offset)
+        return (transaction, free, main, count, last) if (magic, version) == (_MAGIC, _VERSION) else None
 
     def run(self) -> PageMap:
         found, metas = self._map, []
@@ -64,12 +65,15 @@ class _Walk:
             page.use(Part.HEADER, 0, _PAGE.size)
             page.use(Part.VALUE, _PAGE.size, _META.size)
         if metas:
-            _, free_root, main_root, count = max(metas)
+            _, free_root, main_root, count, last = max(metas)
             for root, is_main in ((free_root, False), (main_root, True)):
                 if root != _NO_PAGE:
                     self._visit(root, is_main, 1)
             if len(found.records) != count:
                 found.faults.append(f"the tree has {len(found.records)} of {count} records")
+            known = self._seen | found.free
+            if not max(known) <= last < len(known) + _LEAKED_PAGES_MAX:
+                found.faults.append(f"the last page is said to be {last}, but {len(known)} pages reach to {max(known)}")
         found.faults += [f"page {number} is both free and in use" for number in sorted(found.free & self._seen)]
         return found
 

@@ -12,15 +12,18 @@ import random
 import shutil
 import signal
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
 from jepsen.damage.answers import Answers
+from jepsen.damage.blocks import Kind
 from jepsen.damage.cluster import NAMES, SupervisedCluster
-from jepsen.damage.inject import Damage, Damager, File, Harm, paused, remaining_faults
+from jepsen.damage.inject import Damage, Damager, File, Harm, paused, read, remaining_faults
 from jepsen.damage.model import KEYSPACE, Model, random_key
 from jepsen.damage.outcomes import Outcome, RoundFailed
+from jepsen.damage.scrub_watch import ScrubWatch, findings, unrepaired
 from kvstore.client import Client
 
 FILE_WEIGHTS = {File.STATE: 6, File.LOG: 3, File.JOURNAL: 1}
@@ -33,7 +36,6 @@ HARM_WEIGHTS = {
 }
 NEW_KEYS, CHANGED_KEYS = 12, 16  # per round
 TRANSFER_ATTEMPTS = 3
-REPAIRED = ("rebuilt", "removed", "rewritten", "replaced")
 
 
 class NodeState(StrEnum):
@@ -54,6 +56,7 @@ class FollowUp(StrEnum):
 @dataclass(frozen=True, slots=True)
 class Plan:
     file: File
+    kind: Kind | None  # None = any that the file has
     harm: Harm
     state: NodeState
     leads: bool  # whether the damaged node leads the shards, before the damage and after its restart
@@ -61,11 +64,11 @@ class Plan:
     reads_first: bool  # otherwise the follow-up is the first to meet the damage
 
     @classmethod
-    def draw(cls, rng: random.Random) -> Plan:
-        (file,) = rng.choices(list(FILE_WEIGHTS), list(FILE_WEIGHTS.values()))
+    def draw(cls, rng: random.Random, files: Sequence[File] = tuple(File), kind: Kind | None = None) -> Plan:
+        (file,) = rng.choices(files, [FILE_WEIGHTS[file] for file in files])
         (harm,) = rng.choices(list(HARM_WEIGHTS), list(HARM_WEIGHTS.values()))
         (state,) = rng.choices(list(NodeState), (2, 1, 1))
-        return cls(file, harm, state, rng.random() < 0.5, rng.choice(list(FollowUp)), rng.random() < 0.5)
+        return cls(file, kind, harm, state, rng.random() < 0.5, rng.choice(list(FollowUp)), rng.random() < 0.5)
 
 
 @dataclass(slots=True)
@@ -96,7 +99,7 @@ class Round:
         self._damage_rng = random.Random(f"{seed} damage")
         self._answers = Answers(cluster, client, model, random.Random(f"{seed} answers"))
         self._damaged_ms = 0
-        self._scrubbed: tuple[str, int] | None = None  # the victim's boot and scrub passes after the damage
+        self._scrub = ScrubWatch(running=self._plan.state is NodeState.RUNNING)
         self._node_id = ""
         self._saw_rebuild = False
 
@@ -121,7 +124,7 @@ class Round:
         _, last_value = await self._answers.put_for_retry()
 
         async def unflushed() -> str | None:
-            if not any(last_value in path.read_bytes() for path in File.STATE.paths(self._node.data)):
+            if not any(last_value in read(path) for path in File.STATE.paths(self._node.data)):
                 return f"the last write is not in the state file of {self._victim}"
             if (status := await self._status()) is None:
                 return f"{self._victim} does not answer"
@@ -138,8 +141,9 @@ class Round:
             await self._cluster.take_down(self._victim, how)
         with paused(self._node.pid if running else None):
             self._damaged_ms = time.time_ns() // 1_000_000
-            # A lost write needs a block that has changed since an earlier copy.
-            attempts = (self._damager.damage(self._damage_rng, plan.file, one) for one in (plan.harm, Harm.FLIPPED_BIT))
+            # A lost write needs a block that has changed since an earlier copy, and a small file has no branch.
+            choices = ((plan.harm, plan.kind), (Harm.FLIPPED_BIT, plan.kind), (Harm.FLIPPED_BIT, None))
+            attempts = (self._damager.damage(self._damage_rng, plan.file, harm, kind) for harm, kind in choices)
             damage = self._result.damage = next(filter(None, attempts), None)
         if damage is None:
             raise RoundFailed(Outcome.NOT_SET_UP, f"the {plan.file} has no live block")
@@ -241,9 +245,9 @@ class Round:
         status: dict[str, Any] | None = await self._cluster.get(self._victim, "/v1/status")
         if status is not None and self._damaged_ms:
             self._saw_rebuild |= any(row["damaged"] for row in status["shards"])
-            if disk := status.get("disk"):
-                self._result.findings = [one for one in disk["findings"] if one["found_ms"] >= self._damaged_ms]
-                self._scrubbed = self._scrubbed or (status["boot_id"], disk["scrub"]["passes"])
+            self._result.findings = [one for one in findings(status) if one["found_ms"] >= self._damaged_ms]
+            if self._cluster.program.scrub_seconds:
+                self._scrub.see(status)
         return status
 
     async def _unrepaired(self) -> str | None:
@@ -258,14 +262,11 @@ class Round:
         )
 
     async def _unscrubbed(self) -> str | None:
-        if (status := await self._status()) is None:
+        if await self._status() is None:
             return f"{self._victim} does not answer"
-        if self._scrubbed is None or not self._cluster.program.scrub_seconds:
-            return None
-        boot, passes = self._scrubbed
-        # A pass may have been under way when the damage was done.
-        wanted = passes + 2 if self._plan.state is NodeState.RUNNING and boot == status["boot_id"] else 1
-        return None if status["disk"]["scrub"]["passes"] >= wanted else "no scrub has finished since the damage"
+        if self._cluster.program.scrub_seconds and not self._scrub.scrubbed:
+            return "no scrub has finished since the damage"
+        return None
 
     async def _incomplete(self) -> str | None:
         rows = await self._cluster.shards()
@@ -276,10 +277,9 @@ class Round:
         for name in NAMES:
             if (status := await self._cluster.get(name, "/v1/status")) is None:
                 return f"{name} does not answer"
-            findings = status.get("disk", {}).get("findings", [])
-            if findings and name != self._victim:
-                raise RoundFailed(Outcome.SPREAD, f"{name} reports damage: {findings[0]}")
-            if waiting := [one for one in findings if one["repair"] not in REPAIRED]:
+            if findings(status) and name != self._victim:
+                raise RoundFailed(Outcome.SPREAD, f"{name} reports damage: {findings(status)[0]}")
+            if waiting := unrepaired(status):
                 return f"{name} has an unrepaired finding: {waiting[0]}"
             serving = {row["id"] for row in status["shards"] if not row["damaged"] and row["role"] != "failed"}
             if serving != {row["id"] for row in rows}:

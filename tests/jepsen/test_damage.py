@@ -17,6 +17,7 @@ from jepsen.damage.journal_blocks import map_blocks, stored_position
 from jepsen.damage.lmdb_pages import map_pages
 from jepsen.damage.outcomes import Outcome, RoundFailed
 from jepsen.damage.rounds import Plan, Result
+from jepsen.damage.scrub_watch import ScrubWatch
 from kvstore.storage import records
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, LogKind, log_key
@@ -148,3 +149,15 @@ def test_the_tables_count_outcomes_by_file_page_and_damage():
     for name in ("log", "log leaf", "lost write"):
         assert [name, *(counts.get(column, "0") for column in head[1:])] in rest
     assert head[-1] == "short copy"
+
+
+@pytest.mark.parametrize(
+    ("running", "statuses"),
+    [(True, [("a", 7), ("a", 8), ("a", 9)]), (True, [("a", 7), ("b", 0), ("b", 1)]), (False, [("b", 0), ("b", 1)])],
+)
+def test_only_a_scrub_that_began_after_the_damage_counts(running, statuses):
+    watch = ScrubWatch(running=running)
+    for boot, passes in statuses:
+        assert not watch.scrubbed
+        watch.see({"boot_id": boot, "disk": {"scrub": {"passes": passes}}})
+    assert watch.scrubbed

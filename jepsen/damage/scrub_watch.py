@@ -1,0 +1,32 @@
+"""Follows a damaged node's status, to tell when its scrub has read the damage and its findings are repaired."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+_REPAIRED = ("rebuilt", "removed", "rewritten", "replaced")
+
+
+class ScrubWatch:
+    """Create it after the damage. `running`: the node has been running since before the damage."""
+
+    def __init__(self, *, running: bool) -> None:
+        self._running = running
+        self._first: tuple[str, int] | None = None  # the boot and its passes, when first seen
+        self.scrubbed = False  # whether a pass has begun and finished since the damage
+
+    def see(self, status: Mapping[str, Any]) -> None:
+        boot, passes = status["boot_id"], status["disk"]["scrub"]["passes"]
+        self._first = self._first or (boot, passes)
+        under_way = self._running and boot == self._first[0]  # a pass may have begun before the damage
+        self.scrubbed |= passes >= (self._first[1] + 2 if under_way else 1)
+
+
+def findings(status: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Releases before 0.5.0 report none."""
+    return list(status.get("disk", {}).get("findings", ()))
+
+
+def unrepaired(status: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [one for one in findings(status) if one["repair"] not in _REPAIRED]
