@@ -34,6 +34,7 @@ SCRUB_FLAG = "--scrub-seconds"
 POLL_SECONDS = 0.1
 REQUEST_SECONDS_MAX = 10.0
 STOP_SECONDS_MAX = 20.0
+REFUSED_EXIT_CODE = 2  # the systemd unit does not restart a node after it
 EXITS_MAX = 2
 """Per round: a running node may crash on the damage, and once more while it finds out what is lost."""
 
@@ -98,10 +99,13 @@ class SupervisedCluster(ProcessCluster):
                     await node.start()
 
     async def _note_exit(self, node: NodeProcess) -> None:
-        how = f"{describe_exit(await node.ended())} ({''.join(node.output()[-1:])})"
+        code = await node.ended()
+        how = f"{describe_exit(code)} ({''.join(node.output()[-1:])})"
         if node.name != self.victim:
             raise RoundFailed(Outcome.SPREAD, f"{node.name} ended: {how}")
         self.exits.append(how)
+        if code == REFUSED_EXIT_CODE:
+            raise RoundFailed(Outcome.NOT_REPAIRED, f"{node.name} refuses to start: {how}")
         if len(self.exits) > EXITS_MAX:
             raise RoundFailed(Outcome.CRASH_LOOP, f"{node.name} ended {len(self.exits)} times, last: {how}")
 
