@@ -21,6 +21,7 @@ from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.archives import ARCHIVES_MAX, ArchiveReport, archive_key, describe, read_archives, updated
 from kvstore.operations import Delete, Put
+from kvstore.replica.direct_reads import report_damage
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
@@ -73,9 +74,12 @@ class ArchiveAdmin:
     def _gauge(self, field: int) -> dict[str, float]:
         """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""
         meta = self._host.core.replicas.get(META_SHARD)
+        if meta is None or meta.state is None:
+            return {}
         try:
-            rows = [] if meta is None or meta.state is None else self._rows(meta.state)
-        except DamagedRecord:  # other readers of the meta state handle the corruption
+            rows = self._rows(meta.state)
+        except DamagedRecord as error:
+            report_damage(meta, error)
             return {}
         cuts = [(one["name"], one["age_seconds"], row["age_limit_seconds"]) for row in rows for one in row["keyspaces"]]
         return {name: figures[field] for name, *figures in sorted(cuts, key=lambda cut: cut[1] / cut[2])}

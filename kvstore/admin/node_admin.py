@@ -53,6 +53,7 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Mutation, Result
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
+from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
@@ -217,8 +218,11 @@ class NodeAdmin:
         except TimeoutError:
             raise Timeout(f"{operation} timed out; it may still complete") from None
         except DamagedRecord as error:
-            self._host.on_damage(error)
-            raise Unavailable("this node's copy of the required data is corrupt; try another node") from None
+            # Handlers read the cluster's records directly, and any other shard through `reading`.
+            if (meta := self._host.core.replicas.get(META_SHARD)) is not None:
+                report_damage(meta, error)
+            message = "this node's copy of the cluster's records is damaged; try another node"
+            raise Unavailable(message, definite=False) from None  # the handler may have written before it read
 
     def leader_address(self, shard: int) -> str | None:
         """Return the HOST:PORT of another node to try: the known leader, else a replica's node, else any live

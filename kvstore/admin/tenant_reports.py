@@ -17,13 +17,14 @@ from functools import partial
 from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
-from kvstore.base.errors import DamagedRecord, KVError
+from kvstore.base.errors import KVError, ReplicaStopped
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.placement.execution.split_point import record_sizes
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 from kvstore.state.shard import ShardState
@@ -183,7 +184,7 @@ class ShardRecount:
             self._counted = {one.group: self._counted[one.group] for one in led if one.group in self._counted}
             for replica in led:
                 if replica.state is not None and replica.state.descriptor.keyspace in keyspaces:
-                    with contextlib.suppress(DamagedRecord):  # reads and consistency checks report it
+                    with contextlib.suppress(ReplicaStopped), reading(replica):  # the next leader counts
                         await self._count(replica, replica.state)
 
     async def _count(self, replica: Replica, state: ShardState) -> None:

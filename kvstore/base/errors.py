@@ -224,6 +224,10 @@ class Unavailable(KVError):
     code = Code.UNAVAILABLE
 
 
+class ReplicaStopped(Unavailable):
+    """This node's replica cannot serve the read, but another one may. To clients it is a plain UNAVAILABLE."""
+
+
 class Timeout(KVError):
     code = Code.TIMEOUT
 

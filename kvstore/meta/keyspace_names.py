@@ -8,6 +8,7 @@ Called by: router (which owns the instance), admin.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Set
 
 from kvstore.base.errors import DamagedRecord, KVError, NotFound, Unavailable
@@ -15,6 +16,7 @@ from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
 from kvstore.meta.keyspace_tombstones import read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.meta.policy import policy_version
+from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
@@ -34,20 +36,26 @@ class Keyspaces:
         self._numbers = numbers_of(())
         self.certain = False  # synchronized with the meta leader since startup and since the last failed attempt
         self._seen: tuple[ShardState | None, int] = (None, -1)  # meta state and revision last read
+        self._damaged: ShardState | None = None  # a meta state that could not be read
 
     def numbers(self) -> dict[str, int]:
         """Return the numbers by name. Callers must not modify the result."""
         meta = self._replicas.get(META_SHARD)
         state = None if meta is None else meta.state
-        if state is not None and self._seen != (state, state.revision):
+        if state is not None and state is self._damaged:
+            return self._numbers
+        if meta is not None and state is not None and self._seen != (state, state.revision):
             try:
                 if (version := policy_version(state)) > self._policy_version:
                     self.forget(read_deleted(state))
                     self._policy_version = version
                 self.learn(numbers_of(read_keyspaces(state)))
-            except DamagedRecord:
-                return self._numbers  # other readers of the meta state handle the corruption
-            self._seen = (state, state.revision)
+            except DamagedRecord as error:
+                self._damaged, self.certain = state, False
+                # Routes are looked up in the middle of apply, where the replica cannot be stopped.
+                asyncio.get_running_loop().call_soon(report_damage, meta, error)
+                return self._numbers
+            self._seen, self._damaged = (state, state.revision), None
         if not self.certain and meta is not None and meta.leads is not None:
             self.certain = True
         return self._numbers

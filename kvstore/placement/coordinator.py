@@ -21,6 +21,7 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import RecordReader, Records
 from kvstore.placement.service import PlacementService
+from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.replica.replica import Replica
 
@@ -83,8 +84,6 @@ class Coordinator:
             except DuplicateName as error:
                 self._on_refused(NodeRemoved(f"DUPLICATE_NAME: {error.message}"))
                 return
-            except DamagedRecord as error:
-                self._host.on_damage(error)
             except KVError as error:
                 logger.debug("coordinator round failed: %s", error)
             await asyncio.sleep(ROUND_SECONDS * self._environment.rng.uniform(0.8, 1.2))
@@ -104,7 +103,7 @@ class Coordinator:
         try:
             return self._reader.read(meta.state)
         except DamagedRecord as error:
-            self._host.on_damage(error)
+            report_damage(meta, error)
             return None
 
     def _load_records(self) -> None:

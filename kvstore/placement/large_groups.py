@@ -15,11 +15,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.errors import DamagedRecord
+from kvstore.base.errors import DamagedRecord, ReplicaStopped
 from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX, KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.execution.split_point import record_sizes
+from kvstore.replica.direct_reads import reading, report_damage
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import may_split
 from kvstore.state.shard import ShardState
@@ -70,8 +71,9 @@ class LargeGroups:
             return None
         try:
             name = _only_group(replica.environment.state_store, state.descriptor)
-        except DamagedRecord:
-            return None  # other readers handle the corruption
+        except DamagedRecord as error:
+            report_damage(replica, error)
+            return None
         if name is not None:
             return LargeGroup(name[:KEY_BYTES_MAX], state.data_bytes)
         scan = self._scans.get(replica.group)
@@ -98,9 +100,10 @@ class LargeGroups:
             return
         descriptor, data_bytes, revision = state.descriptor, state.data_bytes, state.revision
         try:
-            alone = _only_group(store, descriptor) is not None
-            largest = None if alone else await _largest_group(store, descriptor)
-        except DamagedRecord:
+            with reading(replica):
+                alone = _only_group(store, descriptor) is not None
+                largest = None if alone else await _largest_group(store, descriptor)
+        except ReplicaStopped:
             return
         if not alone:
             now = asyncio.get_running_loop().time()

@@ -31,6 +31,7 @@ from kvstore.placement.driver import Actions, PlacementDriver
 from kvstore.placement.history import History
 from kvstore.placement.replica_gc import ReplicaCollector
 from kvstore.placement.reports import Answer, NodeReport, Reporter, pack
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
 
@@ -100,18 +101,20 @@ class PlacementService:
         return dict(self._driver.shard_counts()) if self._driver is not None else {}
 
     def desired(self) -> DesiredState:
-        """Return the desired state. Raises NotLeader unless this node is the meta leader."""
+        """Return the desired state. Raises NotLeader unless this node is the meta leader, or ReplicaStopped."""
         replica = self._host.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None or not replica.is_leader:
             raise NotLeader("the placement driver is not on this node")
-        return self._desired.read(replica.state)
+        with reading(replica):
+            return self._desired.read(replica.state)
 
     def _keyspaces(self) -> list[KeyspaceRecord]:
         replica = self._host.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None:
             return []
         if self._read != (replica.state, replica.state.revision):
-            self._records = read_keyspaces(replica.state)
+            with reading(replica):
+                self._records = read_keyspaces(replica.state)
             self._read = (replica.state, replica.state.revision)
         return self._records
 
@@ -134,7 +137,8 @@ class PlacementService:
             if term:
                 assert replica is not None
                 assert replica.state is not None
-                history = History.read(replica.state, self._environment.clock.wall_ms)
+                with reading(replica):
+                    history = History.read(replica.state, self._environment.clock.wall_ms)
                 first_id = term * IDS_PER_TERM + 1
                 self._driver = PlacementDriver(
                     self._actions, now=self._now(), first_id=first_id, history=history, clock=self._now
@@ -142,12 +146,13 @@ class PlacementService:
                 self._upgrades = Upgrades()
                 self._reporter.forget()
                 logger.info("this node is the placement driver, in term %d", term)
-            self._term = term  # set last, because reading the meta state can raise DamagedRecord
+            self._term = term  # set last, because reading the meta state can raise ReplicaStopped
         if self._driver is None or records is None or not records.members:
             return  # no node has registered yet; the first registration records all founders
         assert replica is not None
         assert replica.state is not None
-        self._upgrade(records, replica.state)
+        with reading(replica):
+            self._upgrade(records, replica.state)
         downtimes = {view.member.node: self._gossip.now() - view.since for view in self._gossip.members()}
         self._driver.forget_keyspaces(self._environment.deleted_keyspaces)
         self._driver.round(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.base.config import Phase
-from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.errors import Code
 from kvstore.base.limits import FRAME_COST_MAX, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
 from kvstore.base.versions import Feature
@@ -55,7 +55,10 @@ def check_features(
 
 
 def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor) -> int:
-    """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be."""
+    """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be.
+
+    Raises DamagedRecord.
+    """
     prefix, left = keyspace_prefix(shard.keyspace), PROBED_KEYS_MAX
 
     def keys_in(start: bytes, end: bytes, limit: int) -> int:
@@ -65,10 +68,7 @@ def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescrip
             return 0
         if left <= 0:
             return limit
-        try:
-            found, last = store.live_keys(low, high, limit=(probed := min(limit, left)))
-        except DamagedRecord:  # applying the entry reports it
-            return limit
+        found, last = store.live_keys(low, high, limit=(probed := min(limit, left)))
         left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
         return min(limit, len(found)) if last is None else limit
 

@@ -251,19 +251,29 @@ def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], 
 
 
 def follow_locks(replica: Replica) -> None:
-    """Resume the requests that wait for locks, and notify the resolver. Call after applying entries."""
+    """Resume the requests that wait for locks, and notify the resolver. Call after applying entries.
+
+    Raises DamagedRecord, but only once every waiter is answered or queued again, so that none is left to time out.
+    """
     state = replica.state
     if state is None:
         return
     if state.locks.size:
         replica.note_locks()
     if replica.lock_waits.waiters and state.merging is None:
-        replica.lock_waits.wake(state.locks, partial(_read_again, replica))
+        damage: list[DamagedRecord] = []
+        replica.lock_waits.wake(state.locks, partial(_read_again, replica, damage))
+        if damage:
+            raise damage[0]
 
 
-def _read_again(replica: Replica, request: ReadRequest) -> Answer:
+def _read_again(replica: Replica, damage: list[DamagedRecord], request: ReadRequest) -> Answer:
     """The read could be served before it waited, so any later state is recent enough."""
-    results = _read(replica, request, request.operations)
+    try:
+        results = _read(replica, request, request.operations)
+    except DamagedRecord as error:
+        damage.append(error)
+        return refusal(request.frame_id, Code.UNAVAILABLE, "this replica is damaged")
     if isinstance(results, Refused):
         return results
     assert replica.state is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,
+    DamagedRecord,
 )
 from kvstore.base.limits import FRAME_OPERATIONS_MAX
 from kvstore.host.driver import HostDriver
@@ -15,13 +16,19 @@ from kvstore.operations import (
 from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import BULK, lane_of
+from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
 
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
-    request = replica.stage_write(frame, operations, reply)
+    try:
+        request = replica.stage_write(frame, operations, reply)
+    except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
+        report_damage(replica, error)
+        reply(replica.refuse_here(frame.id))
+        return
     if request is not None:
         host.track(request)
         host.mark(replica)

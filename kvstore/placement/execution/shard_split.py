@@ -20,6 +20,7 @@ from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
 from kvstore.host.driver import HostDriver
 from kvstore.placement.execution.split_point import Cut, find_balance, find_middle, measure_left
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import may_split
 from kvstore.state.command import Split
@@ -58,7 +59,8 @@ class ShardSplit:
             key = find_balance(self._leader().splits.key_sample.keys, descriptor)
         if key is not None and keyspace_prefix(descriptor.keyspace) + key == descriptor.end:
             return Done(0, key)
-        cut = await self._cut(descriptor, key)
+        with reading(self._leader()):
+            cut = await self._cut(descriptor, key)
         child = await new_id()
         await self._command(Split(descriptor.version, descriptor.conf, cut.key, child, cut.left_bytes))
         await self._await_leader(child)

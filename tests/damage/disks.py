@@ -1,0 +1,96 @@
+"""Damages the state files of an in-process cluster, and waits for the repair."""
+
+import json
+import os
+import re
+import urllib.request
+
+from kvstore.testing.polling import eventually
+from tests.cli.conftest import on_loop
+
+SETTINGS = {"flush_interval_ms": 3_600_000}  # no flush moves a page while a test edits the file
+
+
+def marker():
+    """A value that occurs nowhere else in a file."""
+    return os.urandom(12).hex().encode()
+
+
+def flip(directory, text):
+    """Flip a bit in every copy of the text in the directory's state file."""
+    with (directory / "state" / "data.mdb").open("r+b") as file:
+        places = [found.end() - 1 for found in re.finditer(re.escape(text), file.read())]
+        assert places, f"{text!r} is not in the file"
+        for place in places:
+            os.pwrite(file.fileno(), bytes([text[-1] ^ 1]), place)
+
+
+def flush(cluster, shard):
+    """Wait until every replica of the shard has flushed all that is committed."""
+
+    async def flushed(local):
+        replicas = [(node, node.host.core.replicas.get(shard)) for node in local.nodes.values()]
+        commit = max(replica.raw.commit for _, replica in replicas if replica)
+        behind = False
+        for node, replica in replicas:
+            store = node.host.environment.state_store
+            if replica and (
+                store.flushing or shard not in store.shards() or store.shards()[shard].applied_index < commit
+            ):
+                node.host.environment.flush_wanted = behind = True
+        return not behind
+
+    eventually(lambda: on_loop(cluster, flushed))
+
+
+class Damage:
+    """A flipped bit in one replica. Leaving the block checks that it was rebuilt, and that no node failed."""
+
+    def __init__(self, cluster, name, shard, text):
+        flush(cluster, shard)
+        self._cluster, self._name, self._shard = cluster, name, shard
+        self._damaged = cluster.nodes[name].host.core.replicas[shard]
+        flip(cluster.folder / name, text)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, kind, *_):
+        if kind is None:
+            eventually(self._is_rebuilt, seconds=20, what=f"shard {self._shard} is rebuilt on {self._name}")
+            assert not any(node.fatal.done() for node in self._cluster.nodes.values())
+
+    def _is_rebuilt(self):
+        replica = self._cluster.nodes[self._name].host.core.replicas.get(self._shard)
+        if replica is None or replica is self._damaged:
+            return False
+        return replica.state is not None and not (replica.failed or replica.installing or replica.healing.damaged)
+
+
+def rest(cluster, name, method, path, body=None, **headers):
+    """The body of a successful response."""
+    if isinstance(body, dict):
+        body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **headers}
+    headers = {header.replace("_", "-"): value for header, value in headers.items()}
+    request = urllib.request.Request(f"http://{cluster.address(name)}/v1/{path}", body, headers, method=method)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
+        return response.read()
+
+
+def shard_of(cluster, keyspace):
+    def listed():
+        return [row["id"] for row in json.loads(rest(cluster, "n1", "GET", "shards")) if row["keyspace"] == keyspace]
+
+    (shard,) = eventually(listed)
+    return shard
+
+
+def follower(cluster, shard):
+    return min(cluster.nodes.keys() - {cluster.leader(shard)})
+
+
+def new_keyspace(cluster):
+    """Its name and its shard."""
+    name = "k" + marker().decode()
+    rest(cluster, "n1", "PUT", f"keyspaces/{name}", {})
+    return name, shard_of(cluster, name)
