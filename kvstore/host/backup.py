@@ -22,6 +22,7 @@ from kvstore.base.errors import (
     Forbidden,
     NotFound,
     Overloaded,
+    ReplicaStopped,
     ShareExceeded,
     StaleRoute,
     Unavailable,
@@ -32,6 +33,7 @@ from kvstore.base.shares import Shares
 from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
 from kvstore.host.increment_source import IncrementSource
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReadRequest, ReplyTo
 from kvstore.state.shard_meta import decode_meta
@@ -76,7 +78,9 @@ class ShardBackup:
                     await slices.run(self._source.load())
                 else:
                     await self._source.rewind(revision, slices, pin)
-        except (DamagedRecord, SnapshotLost) as error:
+        except DamagedRecord:
+            raise ReplicaStopped("this replica's history is damaged") from None
+        except SnapshotLost as error:
             raise Unavailable(f"this replica's history cannot be read: {error}") from None
         self.revision, self.end = self._source.revision, self._source.end
 
@@ -145,7 +149,9 @@ class ShardBackups:
             raise ShareExceeded("this node is already running as many backups of the keyspace as it can")
         self._open.add(keyspace, 1)
         try:
-            yield replica, await self._barrier(replica)
+            barrier = await self._barrier(replica)
+            with reading(replica):
+                yield replica, barrier
         except BaseException:
             self.closed(keyspace)
             raise
@@ -175,7 +181,7 @@ class ShardBackups:
         """Wait until everything committed before this call is applied, and return the applied index."""
         state = replica.state
         if not self._lives(replica) or state is None:
-            raise Unavailable("the replica is stopped or still catching up")
+            raise ReplicaStopped("the replica is stopped or still catching up")
 
         version = state.descriptor.version
 

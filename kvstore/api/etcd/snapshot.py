@@ -3,7 +3,8 @@
 The backup comes from one read transaction of any replica, so writes, compactions and elections do not change it.
 
 Invariant: the hash that completes a file is sent only after the whole database, and while the caller has access.
-Invariant: the replica is read to the end before the first response, so a slow client never holds its transaction.
+Invariant: the replica is read to the end before the first response, so a slow client never holds its transaction,
+           and a replica that fails on the way can be replaced by another.
 Invariant: the child, and with it the temporary file, ends with the call, or else when the node's socket closes.
 """
 
@@ -16,7 +17,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import aiohttp
@@ -27,8 +28,8 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.ranges import RETRY_SECONDS, WAIT_SECONDS_MAX
 from kvstore.api.etcd.rpc import Call, Method, RpcError, Status, Stream
 from kvstore.api.rest.backup import TOO_SLOW, BackupRelay, Pieces, Wanted, progress_deadline
-from kvstore.backup.frames import BackupDamaged, FrameReader, decode_header
-from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, Retry
+from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, decode_header
+from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, ReplicaStopped, Retry, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Route
@@ -50,6 +51,9 @@ RUNNING_MAX = 4  # so one keyspace can have two
 BLOB_BYTES = 128 * KIB
 DELETES_PER_FRAME = 1_024  # so that the longest keys fit
 SOCKET_BYTES = 1_024 * KIB
+SOURCES_MAX = 4  # backups that one call begins; a replica that meets damage stops, so the next one is another's
+OPEN_SECONDS_MAX = 10.0  # several elections
+REOPEN_SECONDS = 0.2
 
 _NO_SPACE = errors.EtcdError(
     Status.RESOURCE_EXHAUSTED, "kvstore: this node has too little disk space to sort the snapshot; use another node"
@@ -58,6 +62,10 @@ _NO_SPACE = errors.EtcdError(
 
 def _failed(reason: object) -> RpcError:
     return RpcError(Status.UNAVAILABLE, f"kvstore: the snapshot failed: {reason}")
+
+
+class _SourceFailed(Exception):
+    """The backup ended early. Nothing has been sent to the caller yet."""
 
 
 class Snapshots:
@@ -119,6 +127,15 @@ class Snapshots:
             raise
 
     async def _run(self, call: Call, route: Route, stream: Stream) -> None:
+        for _ in range(SOURCES_MAX):
+            try:
+                return await self._convert(call, route, stream)
+            except _SourceFailed as error:
+                logger.warning("group %d: the source of an etcd snapshot failed: %s", route.id, error)
+        raise _failed("no replica could be read to its end; see the node's log")
+
+    async def _convert(self, call: Call, route: Route, stream: Stream) -> None:
+        """Raises _SourceFailed only before the first response."""
         try:
             async with _converter(self._folder) as (reader, writer), progress_deadline() as moved:
                 revision = await self._feed(call, route, writer, moved)
@@ -138,7 +155,7 @@ class Snapshots:
                         return
         except TimeoutError:
             raise _failed(TOO_SLOW) from None
-        except (BackupDamaged, DamagedRecord, SnapshotLost, OSError) as error:
+        except (BackupDamaged, OSError) as error:
             logger.warning("group %d: etcd snapshot aborted: %s", route.id, error)
             raise _failed("see the node's log") from None
 
@@ -160,27 +177,50 @@ class Snapshots:
         return revision
 
     async def _backup(self, call: Call, route: Route) -> AsyncGenerator[bytes, None]:
-        """The bytes of a piece, from this node's replica or else from another's."""
+        """The bytes of a whole piece. Raises _SourceFailed.
+
+        It waits out an election, which follows when the leader was the replica that failed.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + OPEN_SECONDS_MAX
+        async with AsyncExitStack() as stack:
+            while True:
+                try:
+                    piece = await self._open(call, route, stack)
+                    break
+                except Unavailable:
+                    if loop.time() >= deadline:
+                        raise
+                await asyncio.sleep(REOPEN_SECONDS)
+            try:
+                async for data in await stack.enter_async_context(aclosing(piece)):
+                    yield data
+            except (BackupDamaged, DamagedRecord, SnapshotLost, aiohttp.ClientError, OSError) as error:
+                raise _SourceFailed(str(error) or "the replica's node stopped sending") from None
+
+    async def _open(self, call: Call, route: Route, stack: AsyncExitStack) -> AsyncGenerator[bytes, None]:
+        """This node's replica, or else another's. `stack` closes it."""
         try:
             source = await self._backups.open(route.id, b"", b"")
-        except NotFound:
-            pass
-        else:
-            try:
-                async with aclosing(self._pieces.frames(source)) as frames:
-                    async for frame in frames:
-                        yield frame
-                return
-            finally:
-                source.close()
-        slices = call.slices()
-        try:
-            async with self._relay.open(route, Wanted(), self._authenticator, call.caller.name) as response:
-                async for data in response.content.iter_any():
-                    yield data
-                    await slices.next()
-        except (aiohttp.ClientError, OSError):
-            raise _failed("the connection to the replica was lost") from None
+        except (NotFound, ReplicaStopped):
+            relayed = self._relay.open(route, Wanted(), self._authenticator, call.caller.name)
+            return _whole_piece(await stack.enter_async_context(relayed), call)
+        stack.callback(source.close)
+        return self._pieces.frames(source)
+
+
+async def _whole_piece(response: aiohttp.ClientResponse, call: Call) -> AsyncGenerator[bytes, None]:
+    """Raises BackupDamaged if the other node aborts the piece, or its stream ends early."""
+    reader, slices, ended = FrameReader(), call.slices(), False
+    async for data in response.content.iter_any():
+        for frame in reader.feed(data):
+            if frame.kind is Kind.FAILED:
+                raise BackupDamaged(f"the node aborted the stream: {frame.body.decode('utf-8', 'replace')}")
+            ended = frame.kind is Kind.END
+        yield data
+        await slices.next()
+    if not ended:
+        raise BackupDamaged("the stream has no end frame")
 
 
 async def _deletes(call: Call, revision: int) -> AsyncGenerator[list[bytes], None]:

@@ -1,5 +1,7 @@
 """GET /v1/shards/{id}/backup streams a shard snapshot, from this node or through it.
 
+A caller that asks for forwarding is served by another replica if this node has none, or if its own has stopped.
+
 The format is defined in backup/frames. A truncated stream has no end frame. If the node aborts, a final frame gives the
 reason.
 
@@ -38,7 +40,16 @@ from kvstore.backup.frames import (
     encode_header,
     encode_leases,
 )
-from kvstore.base.errors import Compacted, DamagedRecord, Invalid, NotFound, ShareExceeded, TooLarge, Unavailable
+from kvstore.base.errors import (
+    Compacted,
+    DamagedRecord,
+    Invalid,
+    NotFound,
+    ReplicaStopped,
+    ShareExceeded,
+    TooLarge,
+    Unavailable,
+)
 from kvstore.base.limits import (
     COST_BYTES,
     LONG_KEY_BYTES_MAX,
@@ -182,15 +193,10 @@ class BackupEndpoint:
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
         shard = shard_of(request)
-        start, end, revision, since, pin = wanted = Wanted.parse(query_of(request, frozenset(Wanted._fields)))
+        wanted = Wanted.parse(query_of(request, frozenset(Wanted._fields)))
         try:
-            if since is None:
-                source = await self._backups.open(shard, start, end)
-            else:
-                assert revision is not None
-                assert pin is not None
-                source = await self._backups.open_increment(shard, start, end, since=since, revision=revision, pin=pin)
-        except NotFound:
+            source = await self._open(shard, wanted)
+        except (NotFound, ReplicaStopped):
             routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
             if (route := next((one for one in routes if one.id == shard and one.replicas), None)) is None:
                 raise
@@ -198,13 +204,11 @@ class BackupEndpoint:
             async with self._relay.open(route, wanted, authenticator, caller_of(request).name) as relayed:
                 return await _copy(relayed, request)
         try:
-            if revision is not None and since is None:
-                await source.rewind(revision, pin)
             response = web.StreamResponse(headers={"Content-Type": BACKUP})
             await response.prepare(request)
             try:
                 async with progress_deadline() as sent:
-                    await self._stream(source, since, response, sent)
+                    await self._stream(source, wanted.since, response, sent)
             except (DamagedRecord, SnapshotLost, TimeoutError) as error:
                 reason = str(error) or TOO_SLOW
                 logger.warning("group %d: backup aborted: %s", shard, reason)
@@ -213,6 +217,22 @@ class BackupEndpoint:
         finally:
             source.close()
         return response
+
+    async def _open(self, shard: int, wanted: Wanted) -> BackupSource:
+        """The local replica at the wanted revision. Raises KVError."""
+        start, end, revision, since, pin = wanted
+        if since is not None:
+            assert revision is not None
+            assert pin is not None
+            return await self._backups.open_increment(shard, start, end, since=since, revision=revision, pin=pin)
+        source = await self._backups.open(shard, start, end)
+        try:
+            if revision is not None:
+                await source.rewind(revision, pin)
+        except BaseException:
+            source.close()
+            raise
+        return source
 
     async def _stream(
         self, source: BackupSource, since: int | None, response: web.StreamResponse, sent: Callable[[int], None]
