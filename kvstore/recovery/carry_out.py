@@ -4,6 +4,7 @@ The new cluster id is made durable first, which fences off the old nodes. Each k
 only voter, and each dropped replica gets a tombstone. The node deletes tombstoned data at its next start.
 
 Invariant: a plan is refused once the node has run after it, since it would discard new members and their writes.
+Invariant: a replica is read in full just before it is kept, whatever its survey said.
 Invariant: a kept replica is the only voter, its membership epoch exceeds all earlier ones, and no unapplied entry
            changes its membership or range.
 Invariant: a shard's repairs are appended once, in the same write as the rise of its revision and after it.
@@ -36,9 +37,8 @@ CONF_STEP = 1_000
 """Added to the membership epoch, to exceed any changes made by the lost nodes that this replica missed."""
 
 
-async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
-    """Return the shards that were changed. Raises NotUsable, in which case nothing was changed unless a write
-    failed."""
+def check_plan(node: StoppedNode, plan: Plan) -> dict[int, ReplicaSurvey]:
+    """Read the node's replicas again, and return them by shard if the plan still fits them. Raises NotUsable."""
     identity = node.identity
     if identity.node not in plan.nodes:
         raise NotUsable(f"the node in {node.path} is not part of the plan")
@@ -50,9 +50,17 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
     if begun and identity.boots != identity.recovered:
         raise NotUsable(f"{node.path}: the node has run since this plan was applied; survey all nodes again")
     found = {replica.group: replica for replica in survey_replicas(node)}
+    for shard in plan.shards:
+        if shard.fates.get(identity.node) is Fate.KEEP:
+            _check_kept(node, shard, found.get(shard.group), begun=begun)
+    return found
+
+
+async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
+    """Return the shards that were changed. Raises NotUsable, in which case nothing was changed unless a write
+    failed."""
+    identity, found = node.identity, check_plan(node, plan)
     own = [shard for shard in plan.shards if identity.node in shard.fates]
-    for shard in own:
-        _check(node, shard, found.get(shard.group), begun=begun)
     if plan.findings:
         try:
             save_report(node.path, Report(plan.new_cluster, plan.findings))
@@ -80,10 +88,12 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
     return changed
 
 
-def _check(node: StoppedNode, shard: ShardPlan, replica: ReplicaSurvey | None, *, begun: bool) -> None:
-    fate = shard.fates[node.identity.node]
-    if fate is not Fate.KEEP:
-        return
+def _check_kept(node: StoppedNode, shard: ShardPlan, replica: ReplicaSurvey | None, *, begun: bool) -> None:
+    if replica is not None and replica.corrupt:
+        raise NotUsable(
+            f"{node.path}: the plan keeps this replica of shard {shard.group}, but it is damaged: {replica.why}; "
+            "survey all nodes again"
+        )
     if replica is None or not replica.usable or replica.replica_id != shard.keeper_id:
         raise NotUsable(f"{node.path}: shard {shard.group} does not match the plan; survey the node again")
     if not begun and (replica.last_index, replica.last_term) != (shard.last_index, shard.last_term):

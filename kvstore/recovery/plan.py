@@ -2,6 +2,7 @@
 
 A shard that still has a majority is left unchanged. For every other shard, the most up-to-date replica (by last term,
 then last index, as in Raft) becomes the only voter and the others are dropped. Placement later re-replicates it.
+A corrupt replica counts towards no majority and is never kept.
 Shards of a keyspace that any survivor knows to be deleted are left out; the nodes destroy them after they start.
 
 Invariant: a plan covers every other keyspace, including the system keyspace, without gaps or overlaps.
@@ -48,6 +49,8 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     kept_revision: int = 0  # at the end of the kept log: later writes are lost
     kept_stamp: int = 0  # likewise
     repairs: tuple[bytes, ...] = ()  # the encoded operations of each entry to append; `Plan.findings` describes them
+    corrupt: dict[str, str] = {}  # by node id: what is wrong with its replica
+    missed: int = 0  # entries that a corrupt replica knows to be committed, and the kept log lacks
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -99,7 +102,8 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
         shards=tuple(shards),
         deleted=tuple(sorted(deleted)),
     )
-    reasons += _uncovered(plan, surveys)
+    if uncovered := _uncovered(plan, surveys):
+        reasons += _only_corrupt(sorted(set(groups) - {shard.group for shard in shards}), surveys) + uncovered
     if reasons:
         raise NoPlan(reasons)
     repairs, findings = find_repairs({shard.group: shard.keeper for shard in shards}, surveys)
@@ -112,13 +116,15 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
     usable = {node: replica for node, replica in held.items() if replica.usable}
     if not usable:
         return None  # the coverage check decides whether keys are missing
-    newest = max(usable.values(), key=lambda one: (one.applied, one.last_term, one.last_index))
+    corrupt = {node: replica.why for node, replica in held.items() if replica.corrupt}
+    described = [replica for replica in held.values() if replica.usable or replica.descriptor is not None]
+    newest = max(described, key=lambda one: (one.applied, one.last_term, one.last_index))
     intact = {replica.replica_id for replica in usable.values() if not replica.damaged}
     if all(_has_majority(voters, intact) for voters in newest.voters if voters):
         for node, one in usable.items():
             if newest.applied < one.reshaped_at <= one.commit:  # the membership may have changed since the flush
                 reasons.append(_unflushed(one, _name(surveys, node)))
-        return ShardPlan(group=group, fates=dict.fromkeys(held, Fate.LEAVE))
+        return ShardPlan(group=group, fates=dict.fromkeys(held, Fate.LEAVE), corrupt=corrupt)
     # A replica that lost log records may lack acknowledged writes, so it is the last resort.
     keeper = _most_advanced({node: one for node, one in usable.items() if not one.damaged} or usable)
     kept = usable[keeper]
@@ -139,7 +145,21 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
         revision=_highest_revision(kept, surveys),
         kept_revision=kept.references.revision if kept.references else 0,
         kept_stamp=kept.references.stamp if kept.references else 0,
+        corrupt=corrupt,
+        missed=max([0, *(held[node].commit - end for node in corrupt)]),
     )
+
+
+def _only_corrupt(groups: Sequence[int], surveys: Sequence[NodeSurvey]) -> list[str]:
+    """Name the corrupt replicas of shards that have no usable one."""
+    reasons = []
+    for group in groups:
+        copies = [
+            f"{one.name}: {replica.why}" for one in surveys if (replica := one.replica(group)) and replica.corrupt
+        ]
+        if copies:
+            reasons.append(f"shard {group} has only damaged copies ({'; '.join(copies)})")
+    return reasons
 
 
 def _highest_revision(kept: ReplicaSurvey, surveys: Sequence[NodeSurvey]) -> int:
@@ -181,6 +201,12 @@ def _name(surveys: Sequence[NodeSurvey], node: str) -> str:
 def _uncovered(plan: Plan, surveys: Sequence[NodeSurvey]) -> list[str]:
     """Describe the gaps and overlaps in the ranges of the remaining replicas."""
     numbers = {int(SYSTEM_KEYSPACE), int(DEFAULT_KEYSPACE)}.union(*[one.keyspaces.values() for one in surveys])
+    numbers |= {
+        replica.descriptor.keyspace
+        for one in surveys
+        for replica in one.replicas
+        if replica.corrupt and replica.descriptor is not None
+    }
     ranges: dict[int, list[tuple[bytes, bytes]]] = {number: [] for number in sorted(numbers - set(plan.deleted))}
     for shard in plan.shards:
         seen = [one.replica(shard.group) for one in surveys if shard.keeper in ("", one.node)]

@@ -1,6 +1,6 @@
 """Inspects the replicas in a stopped node's directory, under its lock. Changes nothing that a normal start would not.
 
-Invariant: a replica is `usable` only if its flushed state is complete and the log after it is readable.
+Invariant: a replica is `usable` only if all of its flushed state, and the log after it, was read without an error.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvstore.meta.shard_ids import take_next
 from kvstore.recovery.records import PolicySeen, RecordsSeen
 from kvstore.recovery.references import References, references_of
 from kvstore.recovery.replay import entries_after, is_structural, replayed
+from kvstore.recovery.verify import verify_state
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import ConfTuple, decode_meta
 from kvstore.storage.errors import DirectoryLost
@@ -46,6 +47,7 @@ class ReplicaSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     usable: bool
     why: str = ""  # why it is unusable
     damaged: bool = False  # it has lost log records that it may have acknowledged
+    corrupt: bool = False  # unusable because its data is damaged, or was dropped for a rebuild
     term: int = 0
     commit: int = 0
     last_index: int = 0
@@ -93,6 +95,11 @@ class StoppedNode:
     failed: asyncio.Future[BaseException]  # resolves if a write fails
 
 
+def require_data_directory(path: Path) -> None:
+    if not (path / "FORMAT").exists():
+        raise NotUsable(f"{path} is not a kvstore data directory")
+
+
 @contextlib.asynccontextmanager
 async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     """Open and lock a data directory. Raises NotUsable."""
@@ -101,8 +108,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     from kvstore.storage.log.store import LmdbLogStore
     from kvstore.storage.state.store import LmdbStateStore
 
-    if not (path / "FORMAT").exists():
-        raise NotUsable(f"{path} is not a kvstore data directory")
+    require_data_directory(path)
     loop = asyncio.get_running_loop()
     failed: asyncio.Future[BaseException] = loop.create_future()
 
@@ -132,7 +138,7 @@ def survey(node: StoppedNode) -> NodeSurvey:
 
     groups = node.log.groups()
     replicas, records = _replay(node, survey_replicas(node))
-    keyspaces, deleted, next_id = _records(node)
+    keyspaces, deleted, next_id = _records(node, replicas)
     policy = PolicyCache(node.path / "policy", node.identity.cluster).current or Policy()
     deleted |= deleted_in(policy)
     seen = [*groups, *deleted, *(one.descriptor.keyspace for one in replicas if one.descriptor is not None)]
@@ -175,8 +181,11 @@ def _replay(node: StoppedNode, replicas: list[ReplicaSurvey]) -> tuple[list[Repl
     return replicas, records
 
 
-def _records(node: StoppedNode) -> tuple[dict[str, int], set[int], int]:
-    """Return the live keyspaces, the deleted ones and the higher id counter from the local meta replica, if any."""
+def _records(node: StoppedNode, replicas: list[ReplicaSurvey]) -> tuple[dict[str, int], set[int], int]:
+    """Return the live keyspaces, the deleted ones and the higher id counter from the local meta replica, if any.
+
+    A corrupt replica contributes them if they can be read. The plan needs an intact one in any case.
+    """
     image = node.state.shards().get(META_SHARD)
     if image is None:
         return {}, set(), 0
@@ -184,14 +193,18 @@ def _records(node: StoppedNode) -> tuple[dict[str, int], set[int], int]:
         meta = ShardState.load(META_SHARD, image, {}, node.state)
         return numbers_of(read_keyspaces(meta)), read_deleted(meta), max(take_next(meta)[0], take_next_number(meta)[0])
     except DamagedRecord as error:
+        if not any(one.group == META_SHARD and one.usable for one in replicas):
+            return {}, set(), 0
         raise NotUsable(f"{node.path}: the cluster's records are corrupt: {error}") from None
 
 
 def _survey_replica(node: StoppedNode, group: int, replica_id: int) -> ReplicaSurvey:
     unusable = partial(ReplicaSurvey, group=group, replica_id=replica_id, usable=False)
+    image = node.state.shards().get(group)
+    if node.log.groups()[group].damaged_at and (image is None or group in node.state.incomplete()):
+        return unusable(why="its data was dropped for a rebuild that has not finished", corrupt=True)
     if group in node.state.incomplete():
         return unusable(why="a snapshot installation was interrupted")
-    image = node.state.shards().get(group)
     if image is None:
         if node.log.groups()[group].parent:
             raise NotUsable(
@@ -201,11 +214,16 @@ def _survey_replica(node: StoppedNode, group: int, replica_id: int) -> ReplicaSu
         return unusable(why="it has no data yet")
     try:
         log = node.log.open_group(group, verify_from=image.applied_index)
-        return _describe(group, replica_id, image, log)
+        described = _describe(group, replica_id, image, log)
     except DirectoryLost as error:
         raise NotUsable(str(error)) from None
     except DamagedRecord as error:
-        return unusable(why=str(error))
+        return unusable(why=str(error), corrupt=True)
+    try:
+        verify_state(node.state, group)
+    except DamagedRecord as error:  # its position still tells the plan what the other replicas lack
+        return msgspec.structs.replace(described, usable=False, why=str(error), corrupt=True)
+    return described
 
 
 def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> ReplicaSurvey:

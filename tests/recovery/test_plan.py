@@ -161,3 +161,25 @@ def test_a_copy_of_before_a_split_that_others_know_of() -> None:
 def test_surveys_that_do_not_belong_together() -> None:
     assert "different clusters" in reasons(node(1, replica(1, 1)), node(2, cluster="other"))
     assert "one node twice" in reasons(node(1, replica(1, 1)), node(1, replica(1, 1)))
+
+
+def corrupt(group: int, replica_id: int, **other: Any) -> ReplicaSurvey:
+    return replica(group, replica_id, usable=False, corrupt=True, why="a record is missing", **other)
+
+
+def test_an_intact_replica_is_kept_although_corrupt_ones_are_ahead() -> None:
+    surveys = [
+        node(1, replica(1, 1), corrupt(2, 1, last=60, commit=57, revision=900)),
+        node(2, replica(1, 2), replica(2, 2)),
+        node(3, replica(1, 3), ReplicaSurvey(group=2, replica_id=3, usable=False, corrupt=True, why="emptied")),
+    ]
+    (shard,) = make_plan(surveys, new_cluster="new").lost
+    assert shard.fates == {"id1": Fate.DROP, "id2": Fate.KEEP, "id3": Fate.DROP}
+    assert (shard.missed, shard.revision) == (7, 900)
+    assert shard.corrupt == {"id1": "a record is missing", "id3": "emptied"}
+
+
+def test_a_keyspace_that_only_a_corrupt_replica_knows_is_not_dropped_silently() -> None:
+    other = ShardDescriptor(9, 5, *keyspace_range(5), 1, 1, ())
+    text = reasons(node(1, replica(1, 1), replica(2, 1), corrupt(9, 1, descriptor=other)))
+    assert text.startswith("shard 9 has only damaged copies (n1: a record is missing)")

@@ -21,10 +21,11 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text, read_bounded
-from kvstore.recovery.carry_out import carry_out
+from kvstore.recovery.carry_out import carry_out, check_plan
 from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
+from kvstore.recovery.inspection import inspected_node
 from kvstore.recovery.plan import Fate, NoPlan, Plan, ShardPlan, make_plan
-from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, stopped_node, survey
+from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, StoppedNode, stopped_node, survey
 from kvstore.system.private_files import create_private
 
 WARNING = """\
@@ -56,6 +57,10 @@ def recover() -> None:
     """
 
 
+def _warn(text: str) -> None:
+    note(f"warning: {text}")
+
+
 def _read(path: Path, kind: type[Read]) -> Read:
     try:
         found = msgspec.json.decode(decode_text(read_bounded(path, FILE_BYTES_MAX)), type=kind)
@@ -81,12 +86,15 @@ def _write(path: Path, document: Plan | NodeSurvey) -> None:
 @click.option("--out", type=click.Path(path_type=Path), metavar="FILE", help="Write to a private file, not to stdout.")
 @kvctl_command
 async def survey_command(target: Target, directory: Path, out: Path | None = None) -> None:
-    """Describe a stopped node's replicas as JSON."""
+    """Read all of a stopped node's replicas, and describe them as JSON."""
     try:
-        async with stopped_node(directory) as node:
+        async with inspected_node(directory, _warn) as node:
             found = survey(node)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
+    for replica in found.replicas:
+        if replica.corrupt:
+            _warn(f"this replica of shard {replica.group} is damaged and cannot be kept: {replica.why}")
     if out is not None:
         _write(out, found)
         return
@@ -106,9 +114,8 @@ async def plan_command(target: Target, surveys: tuple[Path, ...], out: Path) -> 
     except NoPlan as error:
         for reason in error.reasons:
             note(reason)
-        raise CommandFailed(
-            "REFUSED", f"cannot plan a recovery: {error.reasons[0]}", hint="restore a backup with kvctl restore"
-        ) from None
+        hint = "add the survey of any other node that has the shard, or restore a backup with kvctl restore"
+        raise CommandFailed("REFUSED", f"cannot plan a recovery: {error.reasons[0]}", hint=hint) from None
     _write(out, plan)
     if target.json:
         click.echo(msgspec.json.encode(plan).decode())
@@ -125,6 +132,9 @@ def _print_summary(plan: Plan, shards: Sequence[ShardPlan]) -> None:
     for shard in shards:
         if shard.keeper:
             click.echo(_line(plan, shard))
+        for node, why in sorted(shard.corrupt.items()):
+            outcome = "dropped" if shard.keeper else "rebuilt once the node finds the damage"
+            click.echo(f"shard {shard.group}: the replica on {plan.nodes[node]} is DAMAGED, and is {outcome}: {why}")
     _print_findings(plan.findings, SHOWN_MAX)
 
 
@@ -150,6 +160,8 @@ def _line(plan: Plan, shard: ShardPlan) -> str:
         line += f"; {shard.unsure} entries that may never have been acknowledged take effect"
     if shard.cut:
         line += f"; {shard.cut} entries after a possibly uncommitted shard change are DISCARDED"
+    if shard.missed:
+        line += f"; {shard.missed} committed entries that only damaged replicas have are LOST"
     if shard.damaged:
         line += "; this replica HAS LOST log records"
     dropped = [plan.nodes[node] for node, fate in sorted(shard.fates.items()) if fate is Fate.DROP]
@@ -166,23 +178,32 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
     """Apply the plan to one survivor's data directory. Rerun the command if it is interrupted."""
     plan = _read(plan_file, Plan)
     try:
-        async with stopped_node(directory) as node:
-            own = [shard for shard in plan.shards if node.identity.node in shard.fates]
-            if target.json:
-                print_json(msgspec.to_builtins(msgspec.structs.replace(plan, shards=tuple(own))))
-            else:
-                _print_summary(plan, own)
-            note(WARNING)
+        if dry_run or not yes:
+            async with inspected_node(directory, _warn) as node:
+                _print_part(target, plan, node)
+                check_plan(node, plan)
             if dry_run:
                 note(f"nothing was changed in {directory}")
                 return
-            if not yes:
-                click.confirm(f"Irreversibly modify {directory}?", abort=True, err=True)
+            click.confirm(f"Irreversibly modify {directory}?", abort=True, err=True)
+        async with stopped_node(directory) as node:
+            if yes:
+                _print_part(target, plan, node)
             changed = await carry_out(node, plan)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
     done = f"{directory}: {len(changed)} shards changed; start the node once all survivors have applied the plan"
     click.echo(done, err=target.json)
+
+
+def _print_part(target: Target, plan: Plan, node: StoppedNode) -> None:
+    """The shards of the plan that concern this node."""
+    own = [shard for shard in plan.shards if node.identity.node in shard.fates]
+    if target.json:
+        print_json(msgspec.to_builtins(msgspec.structs.replace(plan, shards=tuple(own))))
+    else:
+        _print_summary(plan, own)
+    note(WARNING)
 
 
 @recover.command("report")

@@ -1,0 +1,65 @@
+"""Opens a stopped node for a survey or a dry run, which must leave its files as they are.
+
+Opening a directory replays its journal, truncates a damaged log and rewrites a damaged file. So a private copy is
+opened instead, which then holds what `stopped_node` will find.
+
+Invariant: the directory stays locked for as long as its copy is in use.
+Invariant: without room for a copy, the directory itself is opened. It then changes as it would when the node starts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+
+from kvstore.base.errors import StartRefused
+from kvstore.base.limits import MIB
+from kvstore.recovery.survey import NotUsable, StoppedNode, require_data_directory, stopped_node
+
+STORES = ("log", "state")
+SPARE_BYTES = 64 * MIB  # for replaying the journal
+
+
+@contextlib.asynccontextmanager
+async def inspected_node(path: Path, warn: Callable[[str], None]) -> AsyncIterator[StoppedNode]:
+    """The node must only be read. Raises NotUsable."""
+    require_data_directory(path)
+    async with contextlib.AsyncExitStack() as stack:
+        copy = stack.enter_context(_copied(path, warn))
+        try:
+            node = await stack.enter_async_context(stopped_node(copy))
+        except NotUsable as error:
+            raise NotUsable(str(error).replace(str(copy), str(path))) from None
+        yield dataclasses.replace(node, path=path)
+
+
+@contextlib.contextmanager
+def _copied(path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
+    """The directory to open: a copy if it fits, or else `path`."""
+    from kvstore.storage.directory import FORMAT, lock_directory  # needs POSIX
+
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.callback(os.close, lock_directory(path))
+            files = [path / FORMAT, *(one for store in STORES for one in (path / store).glob("*") if one.is_file())]
+            needed = sum(one.stat().st_size for one in files) + SPARE_BYTES
+            if shutil.disk_usage(tempfile.gettempdir()).free >= needed:
+                opened = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvctl-recover-")))
+                for file in files:
+                    (target := opened / file.relative_to(path)).parent.mkdir(exist_ok=True)
+                    shutil.copyfile(file, target)
+            else:
+                remedy = f"set TMPDIR to a directory with {needed // MIB + 1:,} MiB free"
+                warn(f"{path} is opened in place, as when the node starts; to work on a copy, {remedy}")
+                opened = path
+                stack.close()  # `stopped_node` takes the lock
+        except StartRefused as error:
+            raise NotUsable(str(error)) from None
+        except OSError as error:
+            raise NotUsable(f"{path} cannot be copied for inspection: {error}") from None
+        yield opened

@@ -1,0 +1,122 @@
+"""`kvctl recover` never builds on a damaged replica, and brings a stopped shard back from the intact one."""
+
+import hashlib
+import json
+
+import pytest
+
+from kvstore.base.errors import KVError
+from kvstore.base.ids import META_SHARD
+from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, wait_members
+from tests.damage.disks import SETTINGS, flip, flush, marker, rest
+
+pytestmark = pytest.mark.slow
+
+SHARD = 2
+NAMES = ("n1", "n2", "n3")
+kvctl = Kvctl("127.0.0.1:1")  # these commands work offline
+
+
+def surveyed(folder):
+    """Returns the files, and each survey's warnings."""
+    files = [str(folder / f"{name}.json") for name in NAMES]
+    return files, [
+        kvctl("recover", "survey", str(folder / name), "--out", file).stderr
+        for name, file in zip(NAMES, files, strict=True)
+    ]
+
+
+def digests(folder):
+    files = (path for name in NAMES for path in (folder / name).rglob("*") if path.is_file())
+    return {path: hashlib.sha256(path.read_bytes()).digest() for path in files if path.name != "LOCK"}
+
+
+def replica_on(cluster, name):
+    return cluster.nodes[name].host.core.replicas.get(SHARD)
+
+
+def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
+    data = {b"%03d" % number: marker() for number in range(200)}
+    with ThreadedCluster(3, data=tmp_path, **SETTINGS) as cluster:
+        wait_members(cluster, 3)
+        rest(cluster, "n1", "PATCH", "settings", {"rebalance": False})
+        with cluster.sync_client(timeout=30) as kv:
+            kv.put_many(data)
+            flush(cluster, SHARD)
+            leader = cluster.leader(SHARD)
+            emptied, intact = sorted(set(NAMES) - {leader})
+
+            async def send_no_snapshots(local):
+                local.nodes[leader].host.snapshots.send = lambda *_: None
+
+            on_loop(cluster, send_no_snapshots)
+            flip(tmp_path / emptied, data[b"010"])
+            assert rest(cluster, emptied, "GET", "kv/default/010?consistency=stale") == data[b"010"]
+            eventually(lambda: (replica := replica_on(cluster, emptied)) and replica.state is None)
+            flip(tmp_path / leader, data[b"150"])
+            with pytest.raises(KVError):
+                kv.get(b"150", timeout=3)
+        for name in NAMES:
+            cluster.stop(name)
+
+        before = digests(tmp_path)
+        files, warnings = surveyed(tmp_path)
+        assert [name for name, text in zip(NAMES, warnings, strict=True) if "damaged" not in text] == [intact]
+        plan = str(tmp_path / "plan.json")
+        summary = kvctl("recover", "plan", *files, "--out", plan).stdout
+        assert f"shard 2: recovers from {intact} alone" in summary
+        assert all(f"the replica on {name} is DAMAGED" in summary for name in (leader, emptied))
+        for name in NAMES:
+            kvctl("recover", "apply", str(tmp_path / name), "--plan", plan, "--dry-run")
+        assert digests(tmp_path) == before
+        for name in NAMES:
+            kvctl("recover", "apply", str(tmp_path / name), "--plan", plan, "--yes")
+
+        for name in NAMES:
+            cluster.start(name)
+        cluster.wait_ready()
+        with cluster.sync_client(timeout=30) as kv:
+            assert {item.key: item.value for item in kv.scan()} == data
+
+        def voters():
+            (row,) = [row for row in json.loads(rest(cluster, intact, "GET", "shards")) if row["id"] == SHARD]
+            return sum(one["role"] == "voter" for one in row["replicas"])
+
+        eventually(lambda: voters() == 3)
+        eventually(lambda: Kvctl(endpoints_of(cluster))("check", exit_code=None).exit_code == 0)
+
+
+def test_damage_anywhere_in_a_replica_disqualifies_it(tmp_path):
+    replaced, value, keyspace = marker(), marker(), "k" + marker().decode()
+    with ThreadedCluster(3, data=tmp_path, **SETTINGS) as cluster:
+        rest(cluster, "n1", "PUT", f"keyspaces/{keyspace}", {})
+        with cluster.sync_client(timeout=30) as kv:
+            kv.put(b"key", replaced)
+            kv.put(b"key", value)
+        flush(cluster, SHARD)
+        flush(cluster, META_SHARD)
+        for name in NAMES:
+            cluster.stop(name)
+    plan = str(tmp_path / "plan.json")
+
+    flip(tmp_path / "n1", replaced)  # in history only
+    flip(tmp_path / "n1", keyspace.encode())
+    files, _ = surveyed(tmp_path)
+    shards = kvctl.json("recover", "plan", *files, "--out", plan)["shards"]
+    assert [(one["group"], one["keeper"]) for one in shards if one["corrupt"]] == [(META_SHARD, ""), (SHARD, "")]
+
+    flip(tmp_path / "n3", value)
+    files, _ = surveyed(tmp_path)
+    assert "shard 2: recovers from n2 alone" in kvctl("recover", "plan", *files, "--out", plan).stdout
+
+    flip(tmp_path / "n2", value)  # after its survey
+    for option in ("--dry-run", "--yes"):
+        refused = kvctl("recover", "apply", str(tmp_path / "n2"), "--plan", plan, option, exit_code=1)
+        assert "the plan keeps this replica of shard 2, but it is damaged" in refused.stderr
+
+    files, _ = surveyed(tmp_path)
+    refused = kvctl("recover", "plan", *files, "--out", plan, exit_code=1)
+    assert "shard 2 has only damaged copies (n1: " in refused.stderr
+    assert "kvctl restore" in refused.stderr
