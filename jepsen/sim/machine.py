@@ -10,6 +10,7 @@ import asyncio
 from jepsen.sim.latency_model import Chance, Pair
 from jepsen.sim.loop import Process
 from jepsen.sim.node import SimClock, SimNode
+from kvstore.meta.replacement import Membership
 from kvstore.storage.memory import MemoryDisk
 
 DISK_BYTES = 100 << 30
@@ -28,6 +29,7 @@ class Machine:
         self.joins = joins
         self.disk_seconds = (0.0005, 0.002)
         self.disk = self._new_disk(chance)
+        self.membership: Membership | None = None  # the MEMBER file
         self.lives = 0
         self.process: Process | None = None  # running or paused
         self.node: SimNode | None = None
@@ -47,6 +49,7 @@ class Machine:
         """Replace the disk with an empty one."""
         assert self.process is None
         self.disk = self._new_disk(self._chance)
+        self.membership = None
 
     def space(self) -> tuple[int, int]:
         """(free, total) bytes."""

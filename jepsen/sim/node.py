@@ -15,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
@@ -29,6 +31,7 @@ from kvstore.base.errors import KVError
 from kvstore.gossip.push_pull import FullState, PushPull, StateExchanger
 from kvstore.gossip.resolver import Target
 from kvstore.host.driver import HostDriver
+from kvstore.meta.replacement import Membership
 from kvstore.node import Node, NodeStores
 from kvstore.node.gossip import NodeGossip
 from kvstore.replica.environment import Environment
@@ -73,6 +76,7 @@ class Ground(Protocol):
     """The resources that a machine (jepsen.sim.machine) provides to its node."""
 
     disk: MemoryDisk
+    membership: Membership | None
     full: bool
 
     @property
@@ -133,11 +137,13 @@ class SimNode(Node):
         self._host_on_network = self._network.host(node, address, self._process)
         return NodeStores(log, state, self._machine.space, lambda: self._machine.full)
 
-    def set_aside(self, why: str) -> object:
-        self._machine.disk.wipe()
-        return "nothing"
+    def make_member_store(self) -> SimMemberStore:
+        return SimMemberStore(self._machine)
 
     def make_peers(self) -> PeerClient:
+        if self._host_on_network is None:  # the stores did not open
+            address = self.config.advertise_address
+            self._host_on_network = self._network.host(address, address, self._process)
         return SimPeers(self._network, self.net, self.clock, self.config.timeout_scale)
 
     def make_transport(self) -> SimTransport:
@@ -172,6 +178,40 @@ class SimNode(Node):
 
     def make_forwarder(self) -> Forwarder:
         return SimForwarder(self._network, self.net, self.config.timeout_scale)
+
+
+class SimMemberStore:
+    """Implements node.components.MemberStore. A lost disk is wiped, so no copy is kept."""
+
+    def __init__(self, machine: Ground) -> None:
+        self._machine = machine
+
+    def load(self) -> Membership | None:
+        return self._machine.membership
+
+    def save(self, membership: Membership) -> None:
+        self._machine.membership = membership
+
+    def locked(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def set_aside(self, membership: Membership) -> object:
+        self.save(membership)
+        self._machine.disk.wipe()
+        return "nothing"
+
+    def finish_set_aside(self) -> None: ...
+
+    def copies(self, cluster: str) -> list[Path]:
+        return []
+
+    def expendable(self, cluster: str) -> list[Path]:
+        return []
+
+    def is_crowded(self) -> bool:
+        return False
+
+    async def delete(self, copy: Path) -> None: ...
 
 
 class SimTransport(MemoryTransport):

@@ -35,14 +35,19 @@ class NodeAccess(Protocol):
 
 async def catch_up_meta(router: ShardRouter, replica: Replica) -> None:
     """Wait until the local state includes every acknowledged write. Raises NotLeader."""
+    await confirm_leadership(router, replica, b"members/", timeout_ms=META_TIMEOUT_MS)
+
+
+async def confirm_leadership(router: ShardRouter, replica: Replica, key: bytes, *, timeout_ms: int) -> None:
+    """Read any key of the shard linearizably, which takes a majority. Raises NotLeader."""
     assert replica.state is not None
     frame = Read(
         id=0,
         shard=replica.group,
         version=replica.state.descriptor.version,
-        timeout_ms=META_TIMEOUT_MS,
+        timeout_ms=timeout_ms,
         max_staleness_ms=LINEARIZABLE,
-        operations=msgspec.Raw(ops.encode([ops.Get(0, b"members/")])),  # any key will do
+        operations=msgspec.Raw(ops.encode([ops.Get(0, key)])),
     )
     answer = await router.ask_here(frame)
     if isinstance(answer, Refused):

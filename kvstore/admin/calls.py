@@ -23,7 +23,9 @@ from kvstore.base.shards import ShardDescriptor
 from kvstore.host.hashes import POLL_SECONDS, Position, Progress
 from kvstore.meta.archives import ArchiveReport
 from kvstore.meta.bootstrap import ASK_SECONDS
+from kvstore.meta.members import MemberRecord
 from kvstore.meta.policy import AlarmKind
+from kvstore.meta.replacement import Verdict
 
 META_TIMEOUT_MS = 5_000  # one read or write in the meta group
 META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # an operation on the meta leader, including its final attempt
@@ -47,6 +49,14 @@ class MemberRecords(Struct):
     records: str  # base64 of msgpack
 
 
+class Unconfirmed(Struct):
+    shards: list[int]
+
+
+class Restored(Struct):
+    restored: bool
+
+
 class MemberReport(Struct):
     report: Any
 
@@ -59,6 +69,14 @@ class EtcdUrls(Struct):
 def admit(*, name: str, node_id: str, address: str, labels: dict[str, str]) -> Admitted: ...
 @operation(META_SECONDS_MAX)
 def join(*, name: str, node_id: str, address: str, labels: dict[str, str]) -> Admitted: ...
+@operation(META_SECONDS_MAX + 1.0)  # likewise, from a node that has lost its directory
+def admit_replacement(*, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict: ...
+@operation(META_SECONDS_MAX)
+def replace_member(*, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict: ...
+@operation(4.0, effect=False)
+def confirm_majorities(*, node: str, shards: list[int], without: str) -> Unconfirmed: ...
+@operation(META_SECONDS_MAX, effect=False)
+def replicas_restored(*, cluster: str) -> Restored: ...
 @operation(META_SECONDS_MAX)
 def remove_node(*, name: str, node_id: str | None = None) -> Document: ...
 @operation(META_SECONDS_MAX)

@@ -20,6 +20,7 @@ from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess, catch_up_meta
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
+from kvstore.admin.replacement import ReplacementAdmin
 from kvstore.base.errors import (
     Conflict,
     DuplicateName,
@@ -70,7 +71,19 @@ class MembershipAdmin:
         self._quiet = QuietLog(logger)
         self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
         self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
+        replacement = ReplacementAdmin(
+            host,
+            router,
+            peers,
+            node=node,
+            placement=placement,
+            gossip=gossip,
+            cluster=cluster,
+            removing=self._removing,
+            join=self._join_here,
+        )
         self.handlers = [
+            *replacement.handlers,
             calls.admit.handled_by(self._admit),
             calls.join.handled_by(self._join_here),
             calls.remove_node.handled_by(self._remove_node_here),

@@ -3,7 +3,7 @@
 An operation that needs a leader runs locally if this node leads the shard, and is otherwise sent to the leader's node,
 where `perform` runs it.
 
-Invariant: the receiver does not forward the operation again (except "admit", once); the sender follows leader changes.
+Invariant: the receiver does not forward the operation again (except an admission); the sender follows leader changes.
 """
 
 from __future__ import annotations

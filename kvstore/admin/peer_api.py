@@ -3,7 +3,7 @@
 If a cluster secret is set, each request carries an HMAC-SHA-256 of its timestamp, path and body. A second one
 covers the length instead of the body, so that the receiver can verify it before reading.
 
-Invariant: the receiver never forwards a request (except "admit", once, to the leader), so there are no loops.
+Invariant: the receiver never forwards a request (except an admission, once, to the leader), so there are no loops.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from kvstore.base.clock import Clock
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.errors import ERRORS, Code, Invalid, KVError, Unauthenticated, Unavailable
 from kvstore.meta.bootstrap import ASK_SECONDS, FoundingState
-from kvstore.meta.members import Records
+from kvstore.meta.members import MemberRecord, Records
+from kvstore.meta.replacement import Verdict
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FOUNDING_PATH = "/v1/peer/founding"
@@ -117,6 +118,12 @@ class PeerClient:
         if not cluster:
             raise Unavailable(f"the reply from {address} has no cluster id")
         return cluster
+
+    async def replace_member(
+        self, address: str, *, cluster: str, former: str, member: MemberRecord, dry_run: bool
+    ) -> Verdict:
+        call = calls.admit_replacement(cluster=cluster, former=former, member=member, dry_run=dry_run)
+        return await self.admin(address, call)
 
     async def admin(self, address: str, call: Call[R], *, seconds: float | None = None) -> R:
         """Run the call on the node at `address`, which must be responsible for it. `seconds` overrides its limit."""

@@ -1,6 +1,6 @@
 """Member records in the system keyspace. Each name is one key, so it belongs to one node.
 
-Invariant: a name stays bound to its node id until the record is deleted (`kvctl node remove`).
+Invariant: a name stays bound to its node id until that node is removed or replaces itself (admin/replacement).
 Invariant: a removed node's id is recorded permanently and may never rejoin, because its disk may hold old votes.
 """
 

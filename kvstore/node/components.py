@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -12,6 +13,7 @@ from aiohttp import web
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
+from kvstore.meta.replacement import Membership
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
 from kvstore.storage.log.store import EnvLogStore
@@ -29,6 +31,34 @@ class NodeStores:
     is_full: Callable[[], bool]
     make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
     policy_file: Path | None = None
+
+
+class MemberStore(Protocol):
+    """Holds the node's membership apart from its stores; see node/member_file.py. Disk errors raise OSError."""
+
+    def load(self) -> Membership | None:
+        """Raises DamagedRecord."""
+
+    def save(self, membership: Membership) -> None: ...
+    def locked(self) -> AbstractContextManager[None]:
+        """Keep other processes out while the stores are closed. Raises StartRefused."""
+
+    def set_aside(self, membership: Membership) -> object:
+        """While locked: save the membership, then move the stores' files away. Returns their new place."""
+
+    def finish_set_aside(self) -> None:
+        """Complete a move that a crash has interrupted, if any. Raises DamagedRecord, StartRefused."""
+
+    def copies(self, cluster: str) -> list[Path]:
+        """The directories that were set aside, oldest first."""
+
+    def expendable(self, cluster: str) -> list[Path]:
+        """Those to delete once the cluster has restored their replicas."""
+
+    def is_crowded(self) -> bool:
+        """Whether the disk is too full to keep them for inspection."""
+
+    async def delete(self, copy: Path) -> None: ...
 
 
 class NodeTransport(PeerTransport, Protocol):

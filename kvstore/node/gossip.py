@@ -72,6 +72,7 @@ class NodeGossip:
         self.hints = LeaderHints(identity.node, settings=settings)
         self._observer: GossipObserver | None = None
         self._running = False
+        self._stored_peers: Sequence[str] = ()
         me = Member(
             node=identity.node,
             name=config.name,
@@ -106,7 +107,9 @@ class NodeGossip:
     def routes(self) -> list[web.RouteDef]:
         return self.driver.routes()
 
-    def start(self) -> None:
+    def start(self, stored_peers: Sequence[str] = ()) -> None:
+        """`stored_peers`: addresses from an earlier run. A first node that has replaced itself knows no others."""
+        self._stored_peers = stored_peers
         self.driver.add_gauges(self._environment.metrics)
         self._environment.metrics.add_gauge("kvstore_gossip_hints", self.hints.counts)
         self.driver.start()
@@ -153,7 +156,7 @@ class NodeGossip:
         config = self._environment.config
         founders = [address for _, _, address in self._identity.founders]
         known = [place.address for place in self._environment.addresses.values()]
-        return [*config.join, *config.initial_cluster.values(), *founders, *known]
+        return [*config.join, *config.initial_cluster.values(), *founders, *known, *self._stored_peers]
 
     def alive(self) -> list[NodeAddress]:
         """The members believed to be alive, including this node."""

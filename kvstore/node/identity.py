@@ -1,4 +1,7 @@
-"""A node's durable identity: its id, boot count, cluster and cluster version."""
+"""A node's durable identity: its id, boot count, cluster and cluster version.
+
+Invariant: a directory that has belonged to a member never founds a cluster or joins as if it were empty.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,15 @@ import msgspec
 from kvstore import __version__
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.config import NodeConfig
-from kvstore.base.errors import StartRefused
+from kvstore.base.damage import LOG_FILE, NO_SHARD, DiskHealth, Repair
+from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
-from kvstore.node.components import NodeStores
-from kvstore.storage.directory import FORMAT_VERSION
+from kvstore.meta.replacement import Membership, request_replacement
+from kvstore.node.components import MemberStore, NodeStores
+from kvstore.storage.directory import FORMAT_VERSION, MEMBER
+from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import NodeIdentity
 
 logger = logging.getLogger(__name__)
@@ -26,25 +32,39 @@ logger = logging.getLogger(__name__)
 class StoredIdentity:
     current: NodeIdentity
 
-    def __init__(self, config: NodeConfig, stores: NodeStores, rng: random.Random) -> None:
-        """Load or create the identity, and count this boot. Raises StartRefused."""
+    def __init__(self, config: NodeConfig, stores: NodeStores, members: MemberStore, rng: random.Random) -> None:
+        """Load or create the identity, and count this boot. Raises StartRefused, DirectoryLost."""
         self._config = config
         self._log = stores.log
+        self._members = members
+        self._damage = ""  # of the MEMBER file
+        try:
+            self._saved = saved = members.load()
+        except DamagedRecord as error:
+            self._saved = saved = None
+            self._damage = str(error)
         identity = stores.log.node_identity()
-        if identity is None:
-            if stores.state.shards():
+        if identity is None or not identity.cluster:
+            if (saved is not None and saved.replaces is None) or (identity is None and stores.state.shards()):
+                raise DirectoryLost(f"{config.data / LOG_FILE} has lost the node's identity", file=LOG_FILE)
+            if self._damage:
                 raise StartRefused(
-                    f"{config.data} holds data but has lost the node's identity and log: move it aside and start "
-                    "with an empty directory, as a new node"
+                    f"{self._damage}, so this node cannot tell which member it is replacing: run `kvctl node remove "
+                    f"{config.name}`, delete that file and start with --join"
                 )
-            identity = NodeIdentity(format_version=FORMAT_VERSION, node=random_id(rng), name=config.name)
+        if identity is None:
+            node, name = (saved.node, saved.name) if saved else (random_id(rng), config.name)
+            identity = NodeIdentity(format_version=FORMAT_VERSION, node=node, name=name)
         if identity.name != config.name:
             raise StartRefused(f"{config.data} belongs to node {identity.name}, not {config.name}: check --data")
         self._store(msgspec.structs.replace(identity, boots=identity.boots + 1))
 
     async def bootstrap_or_join(self, host: HostDriver, peers: PeerClient, rng: random.Random) -> None:
         """Bootstrap or join the cluster, and write the initial state of this node's first shards."""
-        identity = await Founding(self._config, self.current, peers, rng).run()
+        if self._saved is None:
+            identity = await Founding(self._config, self.current, peers, rng).run()
+        else:
+            identity = await self._replace_former(self._saved, peers)
         loop = asyncio.get_running_loop()
         for descriptor, conf_state in founding_shards(identity.founders) if identity.founders else []:
             if descriptor.replica_on(identity.node) is None:
@@ -54,6 +74,42 @@ class StoredIdentity:
             await written
         self._store(identity)
         logger.info("member of cluster %s", identity.cluster)
+
+    async def _replace_former(self, own: Membership, peers: PeerClient) -> NodeIdentity:
+        try:
+            await request_replacement(self._config, peers, own, dry_run=False)
+        except StartRefused as obstacle:
+            raise type(obstacle)(
+                f"this node has set its damaged files aside in {self._config.data} (lost-*), but cannot replace its "
+                f"former member, because {obstacle}. It tries again at its next start; to give that up, move the "
+                "directory away"
+            ) from None
+        return msgspec.structs.replace(self.current, node=own.node, cluster=own.cluster)
+
+    def record_membership(self, health: DiskHealth) -> Membership:
+        """Copy the identity to the MEMBER file, which ends a replacement. Call before any group runs.
+
+        Raises StartRefused.
+        """
+        identity, saved = self.current, self._saved
+        if saved is not None and (saved.cluster, saved.node) != (identity.cluster, identity.node):
+            saved = None  # `kvctl recover` has changed the cluster, or an operator has put other files in place
+        founders = tuple(address for _, node, address in identity.founders if node != identity.node)
+        own = Membership(identity.cluster, identity.node, identity.name, saved.peers if saved else founders)
+        former = saved.replaces if saved else None
+        if former is not None and not any(finding.repair == Repair.REPLACED for finding in health.findings):
+            health.add(former.file, NO_SHARD, former.reason, Repair.REPLACED)
+        try:
+            if own != self._saved:
+                self._members.save(own)
+        except OSError as error:
+            if self._saved is not None:  # it describes another member
+                raise StartRefused(f"can't write {self._config.data / MEMBER}: {error}") from error
+            logger.warning("can't write %s: %s", self._config.data / MEMBER, error)
+        else:
+            if self._damage:
+                health.add(MEMBER, NO_SHARD, self._damage, Repair.REWRITTEN)
+        return own
 
     def founding_state(self) -> dict[str, object]:
         """The response to other founding members."""

@@ -27,7 +27,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_reports import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig, split_address
-from kvstore.base.errors import StartRefused, StorageFault
+from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
@@ -38,13 +38,16 @@ from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.node.components import NodeServer, NodeStores, NodeTransport
+from kvstore.meta.replacement import Membership
+from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
 from kvstore.node.credentials import Credentials
 from kvstore.node.full_disk import watch_disk
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
+from kvstore.node.member_file import MemberFile
+from kvstore.node.replacement import ReplacementUpkeep, set_aside_if_safe
 from kvstore.node.wiring import NodeEvents, start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
@@ -157,17 +160,29 @@ class Node:
             logger.warning(warning)
 
     async def _start_or_reset(self, started_ms: int) -> None:
-        """A directory that lost its votes cannot keep its ids safely, so the node starts as a new member."""
+        """A directory that lost its votes cannot keep its ids safely, so the node replaces its former member."""
+        self._members = self.make_member_store()
+        try:
+            self._members.finish_set_aside()
+        except (OSError, DamagedRecord) as error:
+            raise StartRefused(f"can't finish setting the files in {self.config.data} aside: {error}") from error
         try:
             await self._start(started_ms)
+            return
         except DirectoryLost as error:
-            await self.exits.aclose()
-            kept = self.set_aside(str(error))
-            logger.error("%s; the directory was moved to %s, and this node starts as a new member", error, kept)
-            self.exits = contextlib.AsyncExitStack()
-            self.metrics = Metrics(node=self.name)
-            self._listener = self._datagrams = None
-            await self._start(started_ms)
+            lost = error
+        self._admin = self._host = self._gossip = None
+        await self.exits.aclose()
+        for one in (self._listener, self._datagrams):
+            if one is not None:
+                one.close()
+        self._listener = self._datagrams = None
+        peers = self.make_peers()
+        self.exits.push_async_callback(peers.close)
+        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng)
+        await self.exits.aclose()
+        self.metrics = Metrics(node=self.name)
+        await self._start(started_ms)
 
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
@@ -175,7 +190,7 @@ class Node:
         self._dialer = self.make_dialer()
         self._bind_etcd()
         stores = self.open_stores()
-        self._identity = stored = StoredIdentity(self.config, stores, self.rng)
+        self._identity = stored = StoredIdentity(self.config, stores, self._members, self.rng)
         environment = self._make_environment(stores, stored)
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
@@ -190,7 +205,7 @@ class Node:
         if not stored.current.cluster:
             await server.serve_founding()
             await stored.bootstrap_or_join(host, peers, self.seeded())
-        identity = stored.current
+        identity, membership = stored.current, stored.record_membership(environment.disk_health)
         environment.cluster_version.learn(identity.cluster_version)
         transport.identify(
             Identity(
@@ -227,13 +242,13 @@ class Node:
         routes = [*transport.routes(), *gossip.routes()]
         service = self._make_service(environment, host, router, identity.cluster)
         await self._serve(service, router, peers, transport, routes, identity.cluster)
-        gossip.start()
+        gossip.start(membership.peers)
         self.exits.push_async_callback(gossip.close)
         host.campaign_if_alone()
         add_host_gauges(self.metrics, host)
         add_storage_gauges(self.metrics, stores.log, stores.state, stores.space)
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
-        self._start_cluster_tasks(coordinator, placement_service)
+        self._start_cluster_tasks(coordinator, placement_service, membership)
         self._start_disk_tasks(environment, stores)
 
     def _bind_etcd(self) -> None:
@@ -288,7 +303,9 @@ class Node:
             self._spawn(self.tls.watch(), "tls-reload")
         add_tls_gauge(self.metrics, self.tls, self.clock)
 
-    def _start_cluster_tasks(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
+    def _start_cluster_tasks(
+        self, coordinator: Coordinator, placement_service: PlacementService, membership: Membership
+    ) -> None:
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
         self.exits.push_async_callback(placement_service.close)
         self._spawn(coordinator.run(), "coordinator")
@@ -304,6 +321,7 @@ class Node:
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
         self._spawn(self.admin.retention.run(), "retention")
+        self._spawn(ReplacementUpkeep(membership, self._members, self.admin, self.gossip.driver).run(), "membership")
         if self.etcd is not None:
             self._spawn(self.etcd.open_listeners(), "etcd-listeners")
             self._spawn(self.etcd.urls.run(), "etcd-urls")
@@ -347,9 +365,8 @@ class Node:
             directory.path / "policy",
         )
 
-    def set_aside(self, why: str) -> object:
-        """Move an unusable directory aside and return its new location."""
-        return DataDirectory.set_aside(self.config.data, why)
+    def make_member_store(self) -> MemberStore:
+        return MemberFile(self.config.data, self.clock)
 
     def make_dialer(self) -> PeerDialer:
         return PeerDialer(self.tls)

@@ -4,12 +4,14 @@
     FORMAT    format version and directory id (`stamp`); written last, so without it the node never served
     log/      LMDB environment and journal of the Raft logs; both record the directory id
     state/    LMDB environment of all shards' data; records the directory id
+    MEMBER    a second copy of the node's identity, and its peers (node/member_file)
+    lost-*/   files that were set aside (`lost_copies`)
     reserve   space released when the disk is full (`disk_watch`)
 
 Invariant: at most one node has the directory open, even within one process.
 Invariant: once FORMAT exceeds FORMAT_VERSION_RUNNING, it is never lowered.
 Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
-           may have voted, so it never serves under its old ids. `set_aside` keeps it for inspection.
+           may have voted, so it never serves under its old ids. `lost_copies` keeps it for inspection.
 """
 
 from __future__ import annotations
@@ -20,7 +22,6 @@ import os
 import re
 import secrets
 import shutil
-import time
 from pathlib import Path
 
 import lmdb
@@ -34,8 +35,9 @@ from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.small_files import replace_file
 from kvstore.storage.syscalls import sync_path
-from kvstore.system.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
+from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 __all__ = ["DataDirectory", "DiskWatch"]
 
@@ -48,7 +50,10 @@ LOCK = "LOCK"
 FORMAT = "FORMAT"
 LOG = "log"
 STATE = "state"
+MEMBER = "MEMBER"
 LOST_PREFIX = "lost-"
+OWN_FILES = (FORMAT, LOG, STATE, "policy", "HEALTH", "SUSPECT")
+"""What belongs to one node id, and moves as a whole. FORMAT is first, so that a part is never taken for the whole."""
 _FORMAT_NEW = "FORMAT.new"
 _FORMAT_TEXT = re.compile(r"kvstore format (\d+)\nstamp ([0-9a-f]{32})\n")
 
@@ -71,7 +76,7 @@ class DataDirectory:
     def open(cls, path: Path | str, *, map_bytes: int = LMDB_MAP_BYTES) -> DataDirectory:
         """Lock the directory, then initialize or validate it.
 
-        Raises StartRefused, or DirectoryLost if the node must call `set_aside` and join as a new node.
+        Raises StartRefused, or DirectoryLost if the node must be replaced.
         """
         path = Path(path)
         try:
@@ -87,25 +92,6 @@ class DataDirectory:
         except BaseException:
             os.close(lock)
             raise
-
-    @staticmethod
-    def set_aside(path: Path | str, reason: str) -> Path:
-        """Move the contents of a lost, closed directory away and return their new path.
-
-        They move to a sibling directory or, for a mount point, to a subdirectory. Raises StartRefused.
-        """
-        path = Path(path)
-        name = LOST_PREFIX + time.strftime("%Y%m%dT%H%M%S") + "-" + secrets.token_hex(2)
-        try:
-            lock = lock_directory(path)
-            try:
-                with create_private(path / "REASON") as file:
-                    file.write(f"{reason}\n".encode(errors="backslashreplace"))
-                return _move(path, name)
-            finally:
-                os.close(lock)
-        except OSError as error:
-            raise StartRefused(f"can't move the unusable data directory {path} aside: {error}") from error
 
     def begins(self, part: str) -> None:
         """Mark LOG or STATE as in use: it may now hold data that a format 1 reader would miss."""
@@ -175,10 +161,14 @@ def _check(path: Path, map_bytes: int) -> tuple[int, str]:
     if FORMAT in names:
         version, stamp = _read_format(path / FORMAT)
         for part in (LOG, STATE):
-            _check_stamp(path / part, stamp, part, map_bytes)
+            try:
+                _check_stamp(path / part, stamp, part, map_bytes)
+            except DirectoryLost as error:
+                error.file = f"{part}/{DATA_FILE}"
+                raise
         return version, stamp
     foreign = names - {LOG, STATE, _FORMAT_NEW, "REASON"}
-    if foreign:
+    if foreign and MEMBER not in names:
         raise StartRefused(
             f"{path} is not a kvstore data directory: it contains {sorted(foreign)[0]!r}; choose another --data"
         )
@@ -252,31 +242,4 @@ def _create(path: Path, map_bytes: int) -> str:
 
 
 def _write_format(path: Path, version: int, stamp: str) -> None:
-    new = path / _FORMAT_NEW
-    with create_private(new) as file:
-        file.write(f"kvstore format {version}\nstamp {stamp}\n".encode())
-        # Keep the mode and owner where possible: the node must still read the file after root ran an offline tool.
-        with contextlib.suppress(OSError):
-            old = (path / FORMAT).stat()
-            os.fchmod(file.fileno(), old.st_mode & 0o777)
-            os.fchown(file.fileno(), old.st_uid, old.st_gid)
-    sync_path(new)
-    new.rename(path / FORMAT)
-    sync_path(path)
-
-
-def _move(path: Path, name: str) -> Path:
-    (path / RESERVE).unlink(missing_ok=True)
-    beside = path.parent / f"{path.name}.{name}"
-    try:
-        path.rename(beside)
-    except OSError:
-        inside = path / name
-        inside.mkdir(DIRECTORY_MODE)
-        for entry in os.listdir(path):
-            if entry not in (LOCK, "lost+found") and not entry.startswith(LOST_PREFIX):
-                (path / entry).rename(inside / entry)
-        sync_path(path)
-        return inside
-    sync_path(path.parent)
-    return beside
+    replace_file(path / FORMAT, f"kvstore format {version}\nstamp {stamp}\n".encode())

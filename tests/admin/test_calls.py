@@ -16,6 +16,10 @@ OPERATIONS = {name: one for name, one in vars(calls).items() if isinstance(one, 
 WIRE = """
 admit {"name":"n","node_id":"i","address":"a:1","labels":{"zone":"z"}} {"cluster":"c","name":"n"}
 join {"name":"n","node_id":"i","address":"a:1","labels":{}} {"cluster":"c","name":"n"}
+admit_replacement {SUCCESSION,"dry_run":true} {"accepted":true,"obstacle":"","final":false}
+replace_member {SUCCESSION,"dry_run":false} {"accepted":false,"obstacle":"o","final":true}
+confirm_majorities {"node":"i","shards":[1,2],"without":"j"} {"shards":[2]}
+replicas_restored {"cluster":"c"} {"restored":true}
 remove_node {"name":"n"} {"removed":"n","node_id":"i"}
 remove_node {"name":"n","node_id":"i"} {"removed":"n","node_id":"i"}
 remove_host {"name":"h"} {"removed":"h","nodes":["n"]}
@@ -88,6 +92,7 @@ set_credential_expiry {"name":"ann","created_ms":1,"expires_ms":0} {"name":"ann"
 import_limits {"entries":[TENANT]} {}
 """
 NESTED = {
+    "SUCCESSION": '"cluster":"c","former":"i","member":["n","j","a:1",{"zone":"z"},""]',
     "VERDICT": '{"shard":2,"index":9,"status":"consistent","majority_hash":null,"replicas":[]}',
     "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{}}',
     "CREDENTIAL": '{"name":"ann","role":"admin","certificate":true}',

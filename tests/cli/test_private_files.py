@@ -6,6 +6,7 @@ from pathlib import Path
 
 from kvstore.base.limits import MIB
 from kvstore.storage.directory import LOG, DataDirectory
+from kvstore.storage.lost_copies import begin_move, finish_move
 from kvstore.testing import TEST_MAP_BYTES, ThreadedCluster
 from tests.cli.conftest import Kvctl
 
@@ -23,7 +24,8 @@ def test_new_files_are_private(tmp_path: Path) -> None:
             cluster.stop("n1")
         ctl("recover", "survey", f"{tmp_path}/data/n1", "--out", f"{tmp_path}/survey")
         ctl("recover", "plan", f"{tmp_path}/survey", "--out", f"{tmp_path}/plan")
-        DataDirectory.set_aside(tmp_path / "data/n1", "test")
+        begin_move(tmp_path / "data/n1", "test")
+        finish_move(tmp_path / "data/n1", "cluster", 0)
     finally:
         after = os.umask(before)
     assert after == 0

@@ -7,7 +7,6 @@ flushed between the write and the kill (it would be every five seconds at the ea
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from pathlib import Path
 
@@ -124,26 +123,19 @@ async def test_damaged_replica_does_not_vote_before_it_is_healed(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["log", "state"])
-async def test_cut_file_is_set_aside_in_one_line(tmp_path: Path, part: str) -> None:
+async def test_node_with_a_cut_file_replaces_itself(tmp_path: Path, part: str) -> None:
     """No SIGBUS: the file is looked at before it is mapped. What its votes were is lost, so it is another node now."""
     async with ProcessCluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             written = await _write(kv, b"before", count=400)
         await cluster["n2"].stop()  # flushed, so that both files have something to lose
         truncate(cluster["n2"].data / part / "data.mdb", 0.5)
-        since = cluster["n2"].output_bytes
         await cluster.start("n2")
-        assert await cluster["n2"].ended() == 2
-        output = cluster["n2"].output(since)
-        assert len([line for line in output if "is truncated" in line]) == 1, output
-        assert "belongs to another node" in output[-1], output
-        assert "node remove n2" in output[-1], output
-        assert [entry for entry in os.listdir(tmp_path) if entry.startswith("n2.lost-")], "the lost one is kept"
+        await cluster.wait_ready()
+        assert len(list(cluster["n2"].data.glob(f"lost-*/{part}/data.mdb"))) == 1, "the lost one is kept"
+        (finding,) = (await cluster.get("n2", "/v1/status"))["disk"]["findings"]
+        assert (finding["file"], finding["repair"]) == (f"{part}/data.mdb", "replaced")
         async with cluster.client() as kv:
-            await _check(kv, written)
-            await cluster.remove_member("n1", "n2")
-            await cluster.start("n2")
-            await cluster.wait_ready()
             await cluster.wait_replicated(*ALL)
             await cluster.kill("n3")
             await _check(kv, written)

@@ -166,46 +166,6 @@ def test_a_creation_that_was_cut_off_is_begun_again(tmp_path: Path, leftover: tu
     assert made(tmp_path) == stamp
 
 
-async def test_set_aside_keeps_everything(tmp_path: Path) -> None:
-    path = tmp_path / "data"
-    await with_identity(path)
-    shutil.rmtree(path / "state")
-    reason = str(refusal(path))
-    where = DataDirectory.set_aside(path, reason)
-    assert where.parent == tmp_path
-    assert (where / "log" / "data.mdb").exists()
-    assert (where / "REASON").read_text() == reason + "\n"
-    assert not path.exists()
-    made(path)
-
-
-async def test_set_aside_goes_inside_where_the_directory_can_not_be_renamed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As when it is a mount point."""
-    await with_identity(tmp_path / "data")
-    rename = Path.rename
-
-    def refuse(self: Path, target: Path) -> Path:
-        if self == tmp_path / "data":
-            raise OSError(16, "Device or resource busy")
-        return rename(self, target)
-
-    monkeypatch.setattr(Path, "rename", refuse)
-    where = DataDirectory.set_aside(tmp_path / "data", "why")
-    assert where.parent == tmp_path / "data"
-    assert (where / "log" / "data.mdb").exists()
-    stamp = made(tmp_path / "data")
-    assert made(tmp_path / "data") == stamp
-
-
-def test_set_aside_of_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    directory = open_directory(tmp_path)
-    with pytest.raises(StartRefused, match="in use"):
-        DataDirectory.set_aside(tmp_path, "why")
-    directory.close()
-
-
 async def test_format_rises_with_the_cluster_version_and_never_falls(tmp_path: Path) -> None:
     formats = []
     for version in ("0.2.0", "0.3.0", "", "0.4.0", "0.3.0", ""):

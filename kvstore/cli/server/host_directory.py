@@ -21,7 +21,7 @@ from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.recovery.findings import report_paths
-from kvstore.storage.directory import FORMAT, LOCK, LOG, LOST_PREFIX, STATE, holder, lock_directory
+from kvstore.storage.directory import FORMAT, LOCK, LOST_PREFIX, MEMBER, OWN_FILES, holder, lock_directory
 from kvstore.storage.disk_watch import RESERVE
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.private_files import create_private, make_private_directory
@@ -29,7 +29,7 @@ from kvstore.system.private_files import create_private, make_private_directory
 REMOVED = "REMOVED"
 MOVING = "node-1.moving"
 _NODE = re.compile(r"node-([1-9][0-9]{0,3})")
-_OWN = (FORMAT, LOG, STATE, RESERVE, "policy")  # in the order of the move; other files may be the user's
+_OWN = (*OWN_FILES, MEMBER, RESERVE)  # in the order of the move; other files may be the user's
 
 
 def node_directory(root: Path, number: int) -> Path:
@@ -37,7 +37,8 @@ def node_directory(root: Path, number: int) -> Path:
 
 
 def has_data(directory: Path) -> bool:
-    return os.path.exists(directory / FORMAT)
+    """Only MEMBER remains while a node replaces itself."""
+    return os.path.exists(directory / FORMAT) or os.path.exists(directory / MEMBER)
 
 
 def is_removed(directory: Path) -> bool:
@@ -108,6 +109,7 @@ def divide(root: Path) -> bool:
         if not has_data(root) and not moving.exists():
             return False
         entries = [path for name in _OWN if os.path.lexists(path := root / name)] + report_paths(root)
+        entries += sorted(root.glob(f"{LOST_PREFIX}*"))
         if os.path.ismount(first) or first.is_symlink() or (first.exists() and any(first.iterdir())):
             raise StartRefused(f"the node in {root} cannot move to {first}, which is in use: move that aside")
         for path in entries:

@@ -9,9 +9,10 @@ Invariant: a plan that passes never puts two replicas on one node, keeps a servi
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from kvstore.base.shards import keyspace_range
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Plan, Step, StepKind
 from kvstore.placement.model.view import View
@@ -46,6 +47,28 @@ def needs_any(view: View, nodes: Collection[str], down: Collection[str]) -> list
         for shard in view.shards.values()
         if any(node in nodes for node in shard.voters)
         and sum(node not in absent and view.serves(shard, node) for node in shard.voters) < shard.quorum
+    )
+
+
+def unreported_keyspace(view: View, keyspaces: Iterable[int]) -> int | None:
+    """Return a keyspace with a range that no shard in the view covers. Its replicas may be on any node."""
+    for keyspace in keyspaces:
+        key, end = keyspace_range(keyspace)
+        while key < end:
+            shard = view.ranges.holder(key)
+            if shard is None:
+                return keyspace
+            key = shard.end
+    return None
+
+
+def is_restored(view: View, removed: Collection[str]) -> bool:
+    """Whether every shard has its target number of voters, none on a removed node, and a serving majority."""
+    return all(
+        len(shard.voters) >= view.wanted(shard)
+        and not any(node in removed for node in shard.voters)
+        and has_quorum(view, shard)
+        for shard in view.shards.values()
     )
 
 

@@ -1,0 +1,153 @@
+"""Replaces a node whose data directory is lost, and keeps ready what that takes.
+
+1. The cluster confirms that it does not need the former member (`set_aside_if_safe`).
+2. The intent is stored with a new node id, and the files are set aside.
+3. The node starts with empty stores and takes the former member's place (node/identity).
+4. Once the cluster has restored every replica, the old files may be deleted (`ReplacementUpkeep`).
+
+Invariant: no file moves before step 1 succeeds, and none is deleted before step 4.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+
+import msgspec
+
+from kvstore.admin import calls
+from kvstore.admin.node_admin import NodeAdmin
+from kvstore.base.config import NodeConfig
+from kvstore.base.errors import DamagedRecord, KVError, StartRefused
+from kvstore.base.ids import META_SHARD, random_id
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.replacement import Former, Membership, ReplacementApi, request_replacement
+from kvstore.node.components import MemberStore
+from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.lost_copies import COPIES_MAX
+from kvstore.transport.quiet_log import QuietLog
+
+logger = logging.getLogger(__name__)
+
+PEERS_MAX = 16  # one that answers is enough
+ROUND_SECONDS = 0.5
+CHECK_SECONDS = 5.0  # between checks of the stored membership and of the old files
+
+
+async def set_aside_if_safe(
+    lost: DirectoryLost, config: NodeConfig, store: MemberStore, peers: ReplacementApi, rng: random.Random
+) -> None:
+    """Steps 1 and 2. Raises StartRefused, or StartedTooEarly if the obstacle may pass."""
+    try:
+        with store.locked():
+            try:
+                successor = await _approved_successor(lost, config, store, peers, rng)
+            except StartRefused as obstacle:
+                raise type(obstacle)(_refusal(lost, config, str(obstacle))) from None
+            copy = store.set_aside(successor)
+    except OSError as error:
+        raise StartRefused(f"{lost}; can't set the files in {config.data} aside: {error}") from error
+    logger.error("%s; the files were moved to %s, and this node replaces its former member", lost, copy)
+
+
+async def _approved_successor(
+    lost: DirectoryLost, config: NodeConfig, store: MemberStore, peers: ReplacementApi, rng: random.Random
+) -> Membership:
+    try:
+        own = store.load()
+    except DamagedRecord as error:
+        raise StartRefused(f"it cannot tell which member it was: {error}") from None
+    if own is None:
+        raise StartRefused("it cannot tell which member it was: the directory has no MEMBER file")
+    if own.name != config.name:
+        raise StartRefused(f"the directory belongs to node {own.name}, not {config.name}: check --data")
+    if len(store.copies(own.cluster)) >= COPIES_MAX:
+        raise StartRefused(f"it already keeps {COPIES_MAX} lost directories (lost-*), so its disk is probably failing")
+    if own.replaces is not None:  # lost again before it joined, so these files hold nothing
+        return own
+    former = Former(node=own.node, file=lost.file, reason=str(lost))
+    successor = msgspec.structs.replace(own, node=random_id(rng), replaces=former)
+    logger.warning("%s; asking the cluster whether this node may replace itself", lost)
+    await request_replacement(config, peers, successor, dry_run=True)
+    return successor
+
+
+def _refusal(lost: DirectoryLost, config: NodeConfig, obstacle: str) -> str:
+    damaged = config.data / lost.file
+    damage = str(lost) if str(damaged) in str(lost) else f"{damaged}: {lost}"
+    return (
+        f"{damage}. This node does not replace itself, because {obstacle}. Its files stay in place. If they held the "
+        "last copy, restore a backup into a new cluster (`kvctl restore`); if a shard has lost its majority, run "
+        "`kvctl recover` on the other nodes. To give up this node's data, move "
+        f"{config.data} away and start with an empty directory; in a cluster, run `kvctl node remove {config.name}` "
+        "first and start with --join"
+    )
+
+
+class ReplacementUpkeep:
+    """Keeps the stored membership intact and its peers current, and deletes old files that are no longer needed."""
+
+    def __init__(self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip) -> None:
+        assert own.replaces is None
+        self._own = own
+        self._store = store
+        self._admin = admin
+        self._gossip = gossip
+        self._quiet = QuietLog(logger)
+
+    async def run(self) -> None:
+        check_at = self._gossip.now() + CHECK_SECONDS
+        while True:
+            await asyncio.sleep(ROUND_SECONDS)
+            due = self._gossip.now() >= check_at
+            try:
+                self._record_peers(verify=due)
+                if due:
+                    check_at = self._gossip.now() + CHECK_SECONDS
+                    await self._delete_copies()
+            except OSError as error:
+                self._warn("files", f"cannot update the MEMBER file or delete a lost directory: {error}")
+
+    def _record_peers(self, *, verify: bool) -> None:
+        """Prefers live members, and then those already stored, so that the file rarely changes."""
+        own, stored = self._own, set(self._own.peers)
+        members = [view.member for view in self._gossip.members() if view.member.node != own.node]
+        live = {member.address for member in members if not member.is_gone}
+        records = self._admin.local_records()
+        registered = records.members if records is not None else []
+        others = {one.record.address for one in registered if one.record.node != own.node} if registered else stored
+        ranked = sorted(live | others, key=lambda address: (address not in live, address not in stored, address))
+        self._own = msgspec.structs.replace(own, peers=tuple(sorted(ranked[:PEERS_MAX])))
+        if self._own != own or (verify and not self._is_stored()):
+            self._store.save(self._own)
+
+    def _is_stored(self) -> bool:
+        try:
+            return self._store.load() == self._own
+        except DamagedRecord as error:
+            self._warn("damage", f"{error}; writing it again")
+            return False
+
+    async def _delete_copies(self) -> None:
+        cluster = self._own.cluster
+        copies = self._store.expendable(cluster)
+        if not copies:
+            return
+        try:
+            restored = (await self._admin.at_leader(META_SHARD, calls.replicas_restored(cluster=cluster))).restored
+        except KVError:
+            return
+        if restored:
+            for copy in copies:
+                await self._store.delete(copy)
+                logger.info("deleted the lost directory %s: every shard has all its replicas again", copy)
+        elif self._store.is_crowded():
+            self._warn(
+                "space",
+                f"the disk is filling up, but {copies[-1]} is kept until every shard has all its replicas again; if "
+                "they do not fit, free some space or move that directory to another disk",
+            )
+
+    def _warn(self, topic: str, text: str) -> None:
+        self._quiet.warn(topic, text, now=self._gossip.now())
