@@ -8,6 +8,7 @@ from kvstore.base.errors import (
     DamagedRecord,
 )
 from kvstore.base.limits import FRAME_OPERATIONS_MAX
+from kvstore.base.shards import keyspace_prefix
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
     Mutation,
@@ -19,11 +20,13 @@ from kvstore.replica.backlog import BULK, lane_of
 from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
-from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
+from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
 
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
     try:
+        if not frame.session:
+            _read_ahead(replica, operations)
         request = replica.stage_write(frame, operations, reply)
     except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
         report_damage(replica, error)
@@ -32,6 +35,22 @@ def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: l
     if request is not None:
         host.track(request)
         host.mark(replica)
+
+
+def _read_ahead(replica: Replica, operations: list[Mutation]) -> None:
+    """Read the record that a lone write without a session will replace, as for a plain REST request.
+
+    If apply met the damage instead, the outcome would be unknown, and nobody could repeat the write. Apply usually
+    finds the record in the store's cache. Raises DamagedRecord.
+    """
+    state = replica.state
+    if state is None or len(operations) != 1 or type(write := operations[0]) not in KEY_WRITES or not replica.is_leader:
+        return
+    if type(write) is ops.Put and (state.settings is None or not state.settings.retains):
+        return  # apply does not read it
+    key = keyspace_prefix(state.descriptor.keyspace) + ops.first_key(write)
+    if state.descriptor.covers(key):
+        replica.environment.state_store.get_many([key])
 
 
 def queue_read(

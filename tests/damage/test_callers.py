@@ -49,11 +49,15 @@ def rest_get(cluster, name, key, value):
     assert rest(cluster, name, "GET", f"kv/default/{key.decode()}") == value
 
 
-def rest_put(cluster, name, key, value):
-    rest(cluster, name, "PUT", f"kv/default/{key.decode()}", b"new", Idempotency_Key=key.decode())
+def rest_put(cluster, name, key, value, **headers):
+    rest(cluster, name, "PUT", f"kv/default/{key.decode()}", b"new", **headers)
     with client_of(cluster, name) as client:
         record = client.get_record(key)
     assert (record.value, record.version) == (b"new", 2)
+
+
+def rest_idempotent_put(cluster, name, key, value):
+    rest_put(cluster, name, key, value, Idempotency_Key=key.decode())
 
 
 @pytest.mark.parametrize(
@@ -65,6 +69,8 @@ def rest_put(cluster, name, key, value):
         (rest_get, "leader"),
         (rest_get, "follower"),
         (rest_put, "leader"),
+        (rest_put, "follower"),
+        (rest_idempotent_put, "leader"),
     ],
 )
 def test_a_request_is_answered_by_the_next_leader(cluster, kv, send, through):
