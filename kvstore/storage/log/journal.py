@@ -6,16 +6,20 @@ one journal *record*. `journaled_env` later writes many records to LMDB in one t
 Segments are files of 4 KiB blocks, written sequentially. Each record starts a new block, so no write touches a block
 that holds a durable record:
 
-    first block b"KVJS" | crc | file size (8) | segment count (4) | directory id (32)
+    first block b"KVJS" | crc | file size (8) | segment count (4) | directory id (32) | segment number + 1 (4)
+                crc covers all but the last field, which is 0 in files of releases before 0.5
     record      b"KVJR" | crc | epoch (8) | number (8) | size of heads (4) | size of entries (4) | heads | entries
                 heads: MessagePack [WriteHead]. crc covers the directory id and all but the entries (own CRCs)
     mark        b"KVJM" | crc | epoch (8) | number (8): all records up to this number were durable
+                a new segment has one of epoch 0, with the segment's number, in place of its first record
 
 Invariant: records are numbered consecutively, and each is written only after its predecessor is durable. An incomplete
            record after the last durable one is therefore a torn write that was never acknowledged.
 Invariant: an invalid record is corruption if a later record or a mark proves that it was durable. Corrupt entries are
            passed on, to be caught by their own checksums. Other corruption raises DirectoryLost, since it may affect
            votes. See Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, 3.3.2.
+Invariant: recovery trusts no block's position. A misdirected block may repeat a record or hide one, but never hides
+           the blocks after it. A damaged first block loses nothing if the second shows that the file is the right one.
 Invariant: a segment is reused only after LMDB holds all its records, so leftovers are never newer than LMDB. Each start
            begins a new journal epoch, so a torn record is never read again.
 
@@ -24,6 +28,7 @@ Called by: journaled_env (the thread appends, the loop releases).
 
 from __future__ import annotations
 
+import logging
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -32,11 +37,14 @@ from zlib import crc32
 
 import msgspec
 
+from kvstore.base.damage import JOURNAL_FILE, LOG_FILE
 from kvstore.base.limits import KIB, MIB
 from kvstore.storage import records
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log.writes import GroupWrite, WriteHead
+
+logger = logging.getLogger(__name__)
 
 BLOCK_BYTES = 4 * KIB
 SEGMENT_BYTES = 16 * MIB
@@ -46,6 +54,7 @@ _GROWTH_BYTES_MAX = 1 * MIB  # limits the preallocation that one append waits fo
 
 _TAG = struct.Struct("<4sI")
 _SEGMENT = struct.Struct("<4sIQI32s")
+_SEGMENT_NUMBER = struct.Struct("<I")
 _RECORD = struct.Struct("<4sIQQII")
 _MARK = struct.Struct("<4sIQQ")
 _RECORD_BODY = struct.Struct("<QQII")  # what follows the tag and the crc
@@ -133,8 +142,7 @@ class Journal:
         tag = _TAG.pack(_RECORD_TAG, crc32(body, self._seed))
         padding = -(len(tag) + len(body) + len(entries)) % BLOCK_BYTES
         record = b"".join((tag, body, entries, bytes(padding)))
-        body = _MARK_BODY.pack(self._epoch, number)
-        mark = _TAG.pack(_MARK_TAG, crc32(body, self._seed)) + body + _MARK_PADDING
+        mark = self._mark(self._epoch, number)
         self._make_room(len(record))
         self._files.write(self._segment, self._offset, record)
         self._files.sync(self._segment)
@@ -142,6 +150,10 @@ class Journal:
         self._offset += len(record)
         self._files.write(self._segment, self._offset, mark)  # not synced; the next record overwrites it
         return len(record)
+
+    def _mark(self, epoch: int, number: int) -> bytes:
+        body = _MARK_BODY.pack(epoch, number)
+        return _TAG.pack(_MARK_TAG, crc32(body, self._seed)) + body + _MARK_PADDING
 
     def _make_room(self, size: int) -> None:
         """Ensure space for a record and its mark."""
@@ -179,6 +191,7 @@ class Journal:
             self._sizes[segment] = least
             self._files.write(segment, 0, self._first_block(segment))
             self._files.fill(segment, BLOCK_BYTES, least - BLOCK_BYTES)
+            self._files.write(segment, BLOCK_BYTES, self._mark(0, segment))
         else:
             self._files.write(segment, 0, self._first_block(segment))
         self._files.sync(segment)
@@ -202,7 +215,7 @@ class Journal:
 
     def _first_block(self, segment: int) -> bytes:
         body = _SEGMENT.pack(_SEGMENT_TAG, 0, self._sizes[segment], len(self._sizes), self._stamp)[_TAG.size :]
-        block = _TAG.pack(_SEGMENT_TAG, crc32(body, self._seed)) + body
+        block = _TAG.pack(_SEGMENT_TAG, crc32(body, self._seed)) + body + _SEGMENT_NUMBER.pack(segment + 1)
         return block + bytes(BLOCK_BYTES - len(block))
 
 
@@ -211,14 +224,11 @@ def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> li
     found: dict[int, Found] = {}
     durable_to = stored
     seed = crc32(stamp)
-    for segment, content in enumerate(_segments(files, stamp)):
-        for tag, number, record in _scan(content, seed, epoch, stored):
-            if tag == _MARK_TAG:
-                durable_to = max(durable_to, number)
-            elif record is not None:
-                assert number not in found, f"record {number} is in segment {segment} and in another one"
+    for content in _segments(files, seed):
+        for number, record in _scan(content, seed, epoch, stored):
+            durable_to = max(durable_to, number if record is None else number - 1)
+            if record is not None and (number not in found or record.whole):
                 found[number] = record
-                durable_to = max(durable_to, number - 1)
     chain: list[Found] = []
     for number in range(stored + 1, stored + 1 + len(found)):
         record = found.get(number)
@@ -228,65 +238,114 @@ def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> li
     if stored + len(chain) < durable_to:
         raise DirectoryLost(
             f"the journal has lost record {stored + len(chain) + 1} of {durable_to} durable records, which may "
-            "have held a vote; the node must join as a new node"
+            "have held a vote",
+            file=JOURNAL_FILE,
         )
     return chain
 
 
-def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
-    """Yield each segment's content. Raises DirectoryLost if one is missing, truncated or from another directory."""
-    sizes = files.sizes()
+def check_unused(files: JournalFiles, *, stamp: bytes) -> None:
+    """For a log that records no journal position. Raises DirectoryLost if the journal has been written to."""
+    for segment in range(len(files.sizes())):
+        for _ in _scan(files.read(segment), crc32(stamp), 0, 0):
+            pass
+
+
+def _segments(files: JournalFiles, seed: int) -> Iterator[bytes]:
+    """Yield each segment's content. Raises DirectoryLost if one is missing, truncated or from another directory.
+
+    A segment beyond the count is usually one whose creation was interrupted, so it may be incomplete. It is still read,
+    because the write of the count may have been lost.
+    """
+    existing = len(files.sizes())
     count = 1
-    number = 0
-    while number < count:
-        if number >= len(sizes):
-            raise DirectoryLost(f"segment {number} of the journal is missing; acknowledged writes may be lost")
+    second_blocks: list[bytes] = []
+    headless = []
+    for number in range(existing):
         content = files.read(number)
-        head = content[: _SEGMENT.size]
-        if len(head) < _SEGMENT.size or not _has_valid_crc(head, crc32(stamp)):
-            raise DirectoryLost(f"segment {number} of the journal is damaged, or belongs to another directory")
-        _, _, size, segments, _ = _SEGMENT.unpack(head)
-        if len(content) < size:
-            raise DirectoryLost(
-                f"segment {number} of the journal is truncated: it has {len(content)} bytes, expected {size}; "
-                "its data is lost"
-            )
+        second_blocks.append(content[BLOCK_BYTES : 2 * BLOCK_BYTES])
+        header = _header(content, seed, number)
         if number == 0:
-            count = segments
+            count = existing if header is None else header[1]
+        if number < count and header is None:
+            if len(content) % BLOCK_BYTES or _block_at(content, BLOCK_BYTES, seed) is None:
+                raise _lost_segment(number, "is damaged, or belongs to another directory")
+            headless.append(number)
+        elif number < count and header is not None:
+            if len(content) < header[0]:
+                raise _lost_segment(number, f"is truncated: it has {len(content)} bytes, expected {header[0]}")
+            count = max(count, header[1]) if 0 in headless else count
         yield content
-        number += 1
+    if existing < count:
+        raise _lost_segment(existing, "is missing")
+    for number in headless:
+        if second_blocks.count(second_blocks[number]) > 1:
+            raise _lost_segment(number, "is a copy of another one")
+        logger.warning("the first block of journal segment %d is damaged; no record is affected", number)
+
+
+def _lost_segment(number: int, what: str) -> DirectoryLost:
+    text = f"segment {number} of the journal {what}; acknowledged writes may be lost"
+    return DirectoryLost(text, file=f"{JOURNAL_FILE}-{number}")
+
+
+def stamp_of(content: bytes) -> bytes:
+    """The directory id in a segment's first block, or b"" if that is damaged."""
+    if len(content) < BLOCK_BYTES:
+        return b""
+    tag, *_, stamp = _SEGMENT.unpack_from(content)
+    return bytes(stamp) if tag == _SEGMENT_TAG and _has_valid_crc(content[: _SEGMENT.size], crc32(stamp)) else b""
+
+
+def _header(content: bytes, seed: int, number: int) -> tuple[int, int] | None:
+    """Return (file size, segment count), or None if the first block is damaged or belongs elsewhere."""
+    if not (stamp := stamp_of(content)) or crc32(stamp) != seed:
+        return None
+    if _SEGMENT_NUMBER.unpack_from(content, _SEGMENT.size)[0] not in (0, number + 1):
+        return None
+    _, _, size, count, _ = _SEGMENT.unpack_from(content)
+    return size, count
 
 
 def _has_valid_crc(head: bytes, seed: int) -> bool:
     return crc32(head[_TAG.size :], seed) == int(_TAG.unpack_from(head)[1])
 
 
-def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[bytes, int, Found | None]]:
-    """Yield (tag, number, record) for each valid record or mark of `epoch` after `stored`."""
+def _block_at(content: bytes, offset: int, seed: int) -> tuple[bytes, int, int] | None:
+    """Return (tag, epoch, number) if a mark, or a record with valid heads, starts at the offset."""
+    tag = content[offset : offset + 4]
+    if tag not in (_RECORD_TAG, _MARK_TAG) or offset + _RECORD.size > len(content):
+        return None
+    _, _, epoch, number, head_bytes, _ = _RECORD.unpack_from(content, offset)
+    checked_bytes = _MARK.size if tag == _MARK_TAG else _RECORD.size + head_bytes
+    return (tag, epoch, number) if _has_valid_crc(content[offset : offset + checked_bytes], seed) else None
+
+
+def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[int, Found | None]]:
+    """Yield (number, record) for each valid record of `epoch` after `stored`, and (number, None) for each such mark.
+
+    Raises DirectoryLost at a later epoch, which is written only after LMDB has recorded it.
+    """
     offset = BLOCK_BYTES
     while offset < len(content):
-        tag = content[offset : offset + 4]
-        taken = 0
-        if tag == _RECORD_TAG:
-            _, crc, of, number, head_bytes, entry_bytes = _RECORD.unpack_from(content, offset)
-            heads_at = offset + _RECORD.size
-            heads = content[heads_at : heads_at + head_bytes]
-            if (
-                of == epoch
-                and number > stored
-                and crc32(heads, crc32(content[offset + _TAG.size : heads_at], seed)) == crc
-            ):
-                entries_at = heads_at + head_bytes
-                entries = content[entries_at : entries_at + entry_bytes]
-                yield tag, number, _decode(number, heads, entries)
+        tag, of, number = _block_at(content, offset, seed) or (b"", 0, 0)
+        taken = BLOCK_BYTES
+        if of > epoch:
+            raise DirectoryLost(
+                f"the log is older than its journal (epoch {epoch}, expected {of}); acknowledged writes are lost",
+                file=LOG_FILE,
+            )
+        if of == epoch and number > stored and tag == _MARK_TAG:
+            yield number, None
+        elif of == epoch and number > stored:
+            *_, head_bytes, entry_bytes = _RECORD.unpack_from(content, offset)
+            entries_at = offset + _RECORD.size + head_bytes
+            heads, entries = content[offset + _RECORD.size : entries_at], content[entries_at : entries_at + entry_bytes]
+            record = _decode(number, heads, entries)
+            yield number, record
+            if record.whole:  # otherwise its first block may be misplaced, and other records may follow it
                 taken = _RECORD.size + head_bytes + entry_bytes
-        elif tag == _MARK_TAG:
-            mark = content[offset : offset + _MARK.size]
-            if len(mark) == _MARK.size and _has_valid_crc(mark, seed):
-                _, _, of, number = _MARK.unpack(mark)
-                if of == epoch and number > stored:
-                    yield tag, number, None
-        offset += max(-(-taken // BLOCK_BYTES), 1) * BLOCK_BYTES
+        offset += -(-taken // BLOCK_BYTES) * BLOCK_BYTES
 
 
 def _decode(number: int, heads: bytes, entries: bytes) -> Found:

@@ -27,7 +27,7 @@ from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.keys import NODE, LogKind, log_key
 from kvstore.storage.lmdb_env import grow_map, load_failure, write_failure
-from kvstore.storage.log.journal import STAMP_BYTES, Journal, JournalFiles, recover
+from kvstore.storage.log.journal import STAMP_BYTES, Journal, JournalFiles, check_unused, recover
 from kvstore.storage.log.writes import GroupWrite, Sweep, apply_all, destroyed_groups, garbage_of, sweep_some
 from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import Done, OnFatal, nobody_waits
@@ -78,6 +78,7 @@ class LeftInJournal:
             raw, stamp = txn.get(_JOURNAL_KEY), txn.get(_STAMP_KEY)
         stamp = (b"" if stamp is None else records.unseal(_STAMP_KEY, stamp)).ljust(STAMP_BYTES, b"-")
         if raw is None:  # any journal files are left from an interrupted first start
+            check_unused(files, stamp=stamp)
             return cls(stamp, 0, [])
         epoch, stored = records.decode_struct(_JOURNAL_KEY, raw, tuple[int, int])
         found = recover(files, stamp=stamp, epoch=epoch, stored=stored)
