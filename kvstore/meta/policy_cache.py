@@ -1,6 +1,9 @@
 """This node's copy of the policy. It is kept on disk, so requests can be authorized without the meta group.
 
-Invariant: the version only rises, and a damaged file or another cluster's file counts as no policy.
+The file is stored twice. A node without a policy enforces no suspension or quota until it reaches the meta leader, and
+one damaged file must not cause that.
+
+Invariant: the version only rises, and a damaged file or another cluster's file is never used.
 """
 
 from __future__ import annotations
@@ -14,16 +17,17 @@ from pathlib import Path
 import msgspec
 
 from kvstore.meta.policy import Policy
-from kvstore.storage.syscalls import sync_file, sync_path
-from kvstore.system.private_files import create_private
+from kvstore.storage.small_files import replace_file
 
 logger = logging.getLogger(__name__)
 
 
 class PolicyCache:
-    def __init__(self, path: Path | None = None, cluster: str = "") -> None:
-        """Without a `path` the policy is kept in memory only."""
+    def __init__(self, path: Path | None = None, cluster: str = "", *, repairs: bool = False) -> None:
+        """Without a `path` the policy is kept in memory only. `repairs`: write a damaged file again at once."""
         self._path = path
+        self._repairs = repairs
+        self.damaged: list[str] = []  # the name of the file that was damaged at startup, if the other was intact
         self.cluster = cluster
         self.current = self._load()  # None until this node has received a policy
         self.behind = self.current is not None  # the meta leader has not confirmed it since startup or a failed poll
@@ -41,28 +45,40 @@ class PolicyCache:
         return hashlib.sha256(self.cluster.encode() + data).digest()
 
     def _load(self) -> Policy | None:
+        """Take the newer of the two files, and repair the other. Without the first, the second may be outdated."""
         if self._path is None or not self._path.exists():
             return None
+        found = {path: self._read(path) for path in _both(self._path)}
+        policy = max((one for one in found.values() if one is not None), key=lambda one: one.version, default=None)
+        self.damaged = [path.name for path, one in found.items() if one is None and policy and path.exists()]
+        if policy is not None and self._repairs and any(one != policy for one in found.values()):
+            self._save(policy)
+        return policy
+
+    def _read(self, path: Path) -> Policy | None:
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            data = self._path.read_bytes()
+            data = path.read_bytes()
             if data[:32] == self._checksum(data[32:]):
                 return msgspec.msgpack.decode(data[32:], type=Policy)
-        logger.warning("ignoring %s: it is damaged or belongs to another cluster", self._path)
+        if path.exists():
+            logger.warning("ignoring %s: it is damaged or belongs to another cluster", path)
         return None
 
     def _save(self, policy: Policy) -> None:
-        """Blocks for two fsyncs. Policy changes are rare, and a restart must not bring back a revoked token."""
+        """Blocks for four fsyncs. Policy changes are rare, and a restart must not bring back a revoked token."""
         if self._path is None or not policy.version:
             return
-        data, temporary = msgspec.msgpack.encode(policy), self._path.with_suffix(".new")
+        data = msgspec.msgpack.encode(policy)
         try:
-            with create_private(temporary) as file:
-                file.write(self._checksum(data) + data)
-                file.flush()
-                sync_file(file.fileno())
-            temporary.replace(self._path)
-            sync_path(self._path.parent)
+            for path in _both(self._path):
+                replace_file(path, self._checksum(data) + data)
         except OSError as error:
             logger.warning("cannot cache the policy in %s: %s", self._path, error.strerror)
-            with contextlib.suppress(OSError):
-                self._path.unlink()  # no policy is safer than an outdated one
+            for path in _both(self._path):
+                with contextlib.suppress(OSError):
+                    path.unlink()  # no policy is safer than an outdated one
+
+
+def _both(path: Path) -> tuple[Path, Path]:
+    """The copy is written first, so it is never the older one unless an earlier release has run since."""
+    return path.with_suffix(".copy"), path

@@ -31,6 +31,7 @@ class NodeStores:
     is_full: Callable[[], bool]
     make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
     policy_file: Path | None = None
+    format_damage: str = ""  # what was wrong with FORMAT, which has been written again
 
 
 class MemberStore(Protocol):

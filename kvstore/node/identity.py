@@ -22,7 +22,7 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
 from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
-from kvstore.storage.directory import FORMAT_VERSION, MEMBER
+from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import NodeIdentity
 
@@ -37,6 +37,7 @@ class StoredIdentity:
         self._config = config
         self._log = stores.log
         self._members = members
+        self._format_damage = stores.format_damage
         self._damage = ""  # of the MEMBER file
         try:
             self._saved = saved = members.load()
@@ -99,6 +100,9 @@ class StoredIdentity:
         former = saved.replaces if saved else None
         if former is not None and not any(finding.repair == Repair.REPLACED for finding in health.findings):
             health.add(former.file, NO_SHARD, former.reason, Repair.REPLACED)
+        if self._format_damage:
+            logger.warning("%s; it was written again", self._format_damage)
+            health.add(FORMAT, NO_SHARD, self._format_damage, Repair.REWRITTEN)
         try:
             if own != self._saved:
                 self._members.save(own)

@@ -27,6 +27,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_reports import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig, split_address
+from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
@@ -363,6 +364,7 @@ class Node:
             lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
             partial(Defragmenter, log=log, state=state, watch=watch),
             directory.path / "policy",
+            format_damage=directory.format_damage,
         )
 
     def make_member_store(self) -> MemberStore:
@@ -441,7 +443,9 @@ class Node:
     ) -> ShardRouter:
         """Build the router and the administration on top of it."""
         assert self._identity is not None
-        policy = PolicyCache(stores.policy_file, self._identity.current.cluster)
+        policy = PolicyCache(stores.policy_file, self._identity.current.cluster, repairs=True)
+        for file in policy.damaged:
+            environment.disk_health.add(file, NO_SHARD, "the checksum does not match", Repair.REWRITTEN)
         self._authenticator = Authenticator(self.config, policy, self.clock, self.metrics)
         self._credentials.attach(self._authenticator)
         forwarder = self.make_forwarder()

@@ -2,6 +2,7 @@
 
     LOCK      flock held by the running node
     FORMAT    format version and directory id (`stamp`); written last, so without it the node never served
+              (`format_file`, which also keeps FORMAT.copy)
     log/      LMDB environment and journal of the Raft logs; both record the directory id
     state/    LMDB environment of all shards' data; records the directory id
     MEMBER    a second copy of the node's identity, and its peers (node/member_file)
@@ -19,7 +20,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import re
 import secrets
 import shutil
 from pathlib import Path
@@ -32,30 +32,34 @@ from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.format_file import (
+    FORMAT,
+    FORMAT_COPY,
+    FORMAT_VERSION_AT_REST,
+    FORMAT_VERSION_RUNNING,
+    UNFINISHED_FILES,
+    Format,
+    read_format,
+    write_format,
+)
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
-from kvstore.storage.small_files import replace_file
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
-__all__ = ["DataDirectory", "DiskWatch"]
+__all__ = ["FORMAT", "DataDirectory", "DiskWatch"]
 
 FORMAT_VERSION = 5  # the newest
 _FORMAT_FROM = {Feature.HISTORY: 4, Feature.FAIRNESS: FORMAT_VERSION}  # until the first of these, the next two apply
-FORMAT_VERSION_RUNNING = 3  # the journal or an interrupted flush may hold the only copy of some data
-FORMAT_VERSION_AT_REST = 1  # after a clean shutdown, when older releases can open the directory
 
 LOCK = "LOCK"
-FORMAT = "FORMAT"
 LOG = "log"
 STATE = "state"
 MEMBER = "MEMBER"
 LOST_PREFIX = "lost-"
-OWN_FILES = (FORMAT, LOG, STATE, "policy", "HEALTH", "SUSPECT")
+OWN_FILES = (FORMAT, FORMAT_COPY, LOG, STATE, "policy", "policy.copy", "HEALTH", "SUSPECT")
 """What belongs to one node id, and moves as a whole. FORMAT is first, so that a part is never taken for the whole."""
-_FORMAT_NEW = "FORMAT.new"
-_FORMAT_TEXT = re.compile(r"kvstore format (\d+)\nstamp ([0-9a-f]{32})\n")
 
 _STAMP_KEYS = {LOG: log_key(NODE, LogKind.STAMP), STATE: STAMP}
 
@@ -63,8 +67,9 @@ _STAMP_KEYS = {LOG: log_key(NODE, LogKind.STAMP), STATE: STAMP}
 class DataDirectory:
     """An open (locked, checked) directory."""
 
-    def __init__(self, path: Path, lock: int, version: int, stamp: str) -> None:
+    def __init__(self, path: Path, lock: int, version: int, stamp: str, format_damage: str = "") -> None:
         self.path = path
+        self.format_damage = format_damage  # what was wrong with FORMAT; opening a store writes it again
         self.stamp = stamp
         self.log_path = path / LOG
         self.state_path = path / STATE
@@ -115,7 +120,7 @@ class DataDirectory:
         """Writes even an unchanged format, so that a node detects an unwritable disk before it opens its stores."""
         if self._version > FORMAT_VERSION_RUNNING:
             version = max(version, self._version)
-        _write_format(self.path, version, self.stamp)
+        write_format(self.path, version, self.stamp)
         self._version = version
 
     def close(self) -> None:
@@ -154,42 +159,27 @@ def lock_directory(path: Path) -> int:
     return descriptor
 
 
-def _check(path: Path, map_bytes: int) -> tuple[int, str]:
+def _check(path: Path, map_bytes: int) -> Format:
     """Validate or initialize the directory and return its format and id."""
     names = {name for name in os.listdir(path) if not name.startswith(LOST_PREFIX)}
     names -= {LOCK, RESERVE, "lost+found"}
     if FORMAT in names:
-        version, stamp = _read_format(path / FORMAT)
+        found = read_format(path, newest=FORMAT_VERSION)
         for part in (LOG, STATE):
             try:
-                _check_stamp(path / part, stamp, part, map_bytes)
+                _check_stamp(path / part, found.stamp, part, map_bytes)
             except DirectoryLost as error:
                 error.file = f"{part}/{DATA_FILE}"
                 raise
-        return version, stamp
-    foreign = names - {LOG, STATE, _FORMAT_NEW, "REASON"}
+        return found
+    foreign = names - {LOG, STATE, *UNFINISHED_FILES, "REASON"}
     if foreign and MEMBER not in names:
         raise StartRefused(
             f"{path} is not a kvstore data directory: it contains {sorted(foreign)[0]!r}; choose another --data"
         )
     for part in (LOG, STATE):
         _remove_unfinished(path / part, map_bytes)
-    return FORMAT_VERSION_AT_REST, _create(path, map_bytes)
-
-
-def _read_format(path: Path) -> tuple[int, str]:
-    found = _FORMAT_TEXT.fullmatch(path.read_bytes().decode("ascii", "replace"))
-    if found is None:
-        raise StartRefused(
-            f"{path} is damaged: restore it from a copy, or move the directory aside and join as a new node"
-        )
-    version = int(found[1])
-    if not FORMAT_VERSION_AT_REST <= version <= FORMAT_VERSION:
-        raise StartRefused(
-            f"{path.parent} has format {version}, but this version of kvstore uses format {FORMAT_VERSION}: "
-            "start the node with the version that wrote it"
-        )
-    return version, found[2]
+    return Format(FORMAT_VERSION_AT_REST, _create(path, map_bytes))
 
 
 def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
@@ -222,7 +212,8 @@ def _remove_unfinished(folder: Path, map_bytes: int) -> None:
         environment.close()
         if entries > 1:
             raise DirectoryLost(
-                f"{folder.parent / FORMAT} is missing but LMDB data exists: the directory was partly deleted"
+                f"{folder.parent / FORMAT} is missing but LMDB data exists: the directory was partly deleted",
+                file=FORMAT,
             )
     shutil.rmtree(folder)
 
@@ -236,10 +227,6 @@ def _create(path: Path, map_bytes: int) -> str:
             txn.put(key, records.seal(key, stamp.encode()))
         environment.close()
         sync_path(path / part)
-    _write_format(path, FORMAT_VERSION_AT_REST, stamp)
+    write_format(path, FORMAT_VERSION_AT_REST, stamp)
     sync_path(path.parent)
     return stamp
-
-
-def _write_format(path: Path, version: int, stamp: str) -> None:
-    replace_file(path / FORMAT, f"kvstore format {version}\nstamp {stamp}\n".encode())

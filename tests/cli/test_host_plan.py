@@ -145,7 +145,14 @@ def test_a_single_node_moves_whole_wherever_the_move_is_interrupted(tmp_path, mo
     assert host_directory.divide(tmp_path)
     assert not host_directory.divide(tmp_path)
     assert sorted(os.listdir(tmp_path)) == ["LOCK", "audit.log", "node-1"]
-    assert sorted(os.listdir(tmp_path / "node-1")) == ["FORMAT", "log", "policy", "recovery-1.json", "state"]
+    assert sorted(os.listdir(tmp_path / "node-1")) == [
+        "FORMAT",
+        "FORMAT.copy",
+        "log",
+        "policy",
+        "recovery-1.json",
+        "state",
+    ]
     moved = DataDirectory.open(tmp_path / "node-1", map_bytes=1 << 20)
     moved.close()
     assert moved.stamp == stamp

@@ -5,6 +5,7 @@ Method: real processes; each refusal is one line on stderr and exit code 2.
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -68,10 +69,11 @@ async def test_directories_that_are_refused(tmp_path: Path) -> None:
 
         format_file = tmp_path / "n1" / "FORMAT"
         sound = format_file.read_text()
-        format_file.write_text(sound.replace("format 5", "format 999"))
+        format_file.write_text(re.sub(r"format \d+", "format 999", sound))
         assert "format 999" in await _refusal(second)
         format_file.write_text("")
-        assert "is damaged" in await _refusal(second)
-        format_file.write_text(sound)
         await cluster.start("n1")
         await cluster.wait_ready()
+        assert format_file.read_text() == sound
+        (finding,) = (await cluster.get("n1", "/v1/status"))["disk"]["findings"]
+        assert (finding["file"], finding["repair"]) == ("FORMAT", "rewritten")

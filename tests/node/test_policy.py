@@ -36,7 +36,22 @@ def test_the_cache_ignores_older_foreign_and_damaged_policies(tmp_path):
     data = path.read_bytes()
     for at in range(len(data)):
         path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
-        assert PolicyCache(path, "one").current is None
+        assert PolicyCache(path, "one").current == Policy(7, CREDENTIALS)
+    assert PolicyCache(path, "one", repairs=True).damaged == ["policy"]
+    assert path.read_bytes() == data
+    for damaged in (path, tmp_path / "policy.copy"):
+        damaged.write_bytes(bytes(len(data)))
+    assert PolicyCache(path, "one", repairs=True).current is None
+
+
+def test_a_lost_write_does_not_bring_back_an_older_policy(tmp_path):
+    path = tmp_path / "policy"
+    cache = PolicyCache(path, "one")
+    cache.learn(Policy(7, CREDENTIALS))
+    older = path.read_bytes()
+    cache.learn(Policy(8))
+    path.write_bytes(older)
+    assert PolicyCache(path, "one").current == Policy(8)
 
 
 async def test_anonymous_callers_cannot_create_credentials_during_a_rollout():

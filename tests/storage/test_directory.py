@@ -105,8 +105,6 @@ def test_another_format_is_refused(tmp_path: Path) -> None:
     error = refusal(tmp_path)
     assert "format 99" in str(error)
     assert not isinstance(error, DirectoryLost)
-    path.write_text("nonsense")
-    assert "damaged" in str(refusal(tmp_path))
 
 
 def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:
