@@ -195,8 +195,10 @@ class SimMemberStore:
     def locked(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def set_aside(self, membership: Membership) -> object:
+    def save_intent(self, membership: Membership) -> None:
         self.save(membership)
+
+    def set_aside(self, why: str) -> object:
         self._machine.disk.wipe()
         return "nothing"
 

@@ -44,8 +44,11 @@ class MemberStore(Protocol):
     def locked(self) -> AbstractContextManager[None]:
         """Keep other processes out while the stores are closed. Raises StartRefused."""
 
-    def set_aside(self, membership: Membership) -> object:
-        """While locked: save the membership, then move the stores' files away. Returns their new place."""
+    def save_intent(self, membership: Membership) -> None:
+        """While locked: save a membership that replaces another. The files will now move, even after a crash."""
+
+    def set_aside(self, why: str) -> object:
+        """Move the stores' files away, and return their new place. Raises DamagedRecord, StartRefused."""
 
     def finish_set_aside(self) -> None:
         """Complete a move that a crash has interrupted, if any. Raises DamagedRecord, StartRefused."""

@@ -33,6 +33,7 @@ class MemberFile:
     def __init__(self, directory: Path, clock: Clock) -> None:
         self._directory = directory
         self._clock = clock
+        self._is_locked = False
 
     def load(self) -> Membership | None:
         path = self._directory / MEMBER
@@ -50,17 +51,29 @@ class MemberFile:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
+        if self._is_locked:
+            yield
+            return
         descriptor = lock_directory(self._directory)
+        self._is_locked = True
         try:
             yield
         finally:
+            self._is_locked = False
             os.close(descriptor)
 
-    def set_aside(self, membership: Membership) -> object:
-        assert membership.replaces is not None
+    def save_intent(self, membership: Membership) -> None:
+        assert self._is_locked and membership.replaces is not None
         lost_copies.begin_move(self._directory, membership.replaces.reason)
         self.save(membership)
-        return lost_copies.finish_move(self._directory, membership.cluster, self._now_seconds())
+
+    def set_aside(self, why: str) -> object:
+        with self.locked():
+            membership = self.load()
+            if not lost_copies.is_moving(self._directory):
+                lost_copies.begin_move(self._directory, why)
+            cluster = membership.cluster if membership is not None and membership.replaces else ""
+            return lost_copies.finish_move(self._directory, cluster, self._now_seconds())
 
     def finish_set_aside(self) -> None:
         if not lost_copies.is_moving(self._directory):
@@ -68,7 +81,7 @@ class MemberFile:
         with self.locked():
             membership = self.load()
             if membership is not None and membership.replaces is not None and lost_copies.is_moving(self._directory):
-                lost_copies.finish_move(self._directory, membership.cluster, self._now_seconds())
+                self.set_aside(membership.replaces.reason)
 
     def copies(self, cluster: str) -> list[Path]:
         return lost_copies.copies(self._directory, cluster)

@@ -17,7 +17,7 @@ import logging
 import random
 import socket
 from collections.abc import Coroutine, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -142,6 +142,10 @@ class Node:
         assert self._admin is not None, "the node has not started"
         return self._admin
 
+    @cached_property
+    def _members(self) -> MemberStore:
+        return self.make_member_store()
+
     # -- start -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
@@ -162,7 +166,6 @@ class Node:
 
     async def _start_or_reset(self, started_ms: int) -> None:
         """A directory that lost its votes cannot keep its ids safely, so the node replaces its former member."""
-        self._members = self.make_member_store()
         try:
             self._members.finish_set_aside()
         except (OSError, DamagedRecord) as error:
@@ -180,7 +183,7 @@ class Node:
         self._listener = self._datagrams = None
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
-        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng)
+        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
         await self.exits.aclose()
         self.metrics = Metrics(node=self.name)
         await self._start(started_ms)
@@ -366,6 +369,10 @@ class Node:
             directory.path / "policy",
             format_damage=directory.format_damage,
         )
+
+    def set_aside(self, why: str) -> object:
+        """Move the files of an unusable directory aside and return their new location."""
+        return self._members.set_aside(why)
 
     def make_member_store(self) -> MemberStore:
         return MemberFile(self.config.data, self.clock)

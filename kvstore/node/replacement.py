@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Callable
 
 import msgspec
 
@@ -36,7 +37,12 @@ CHECK_SECONDS = 5.0  # between checks of the stored membership and of the old fi
 
 
 async def set_aside_if_safe(
-    lost: DirectoryLost, config: NodeConfig, store: MemberStore, peers: ReplacementApi, rng: random.Random
+    lost: DirectoryLost,
+    config: NodeConfig,
+    store: MemberStore,
+    peers: ReplacementApi,
+    rng: random.Random,
+    set_aside: Callable[[str], object],
 ) -> None:
     """Steps 1 and 2. Raises StartRefused, or StartedTooEarly if the obstacle may pass."""
     try:
@@ -45,8 +51,9 @@ async def set_aside_if_safe(
                 successor = await _approved_successor(lost, config, store, peers, rng)
             except StartRefused as obstacle:
                 raise type(obstacle)(_refusal(lost, config, str(obstacle))) from None
-            copy = store.set_aside(successor)
-    except OSError as error:
+            store.save_intent(successor)
+            copy = set_aside(str(lost))
+    except (OSError, DamagedRecord) as error:
         raise StartRefused(f"{lost}; can't set the files in {config.data} aside: {error}") from error
     logger.error("%s; the files were moved to %s, and this node replaces its former member", lost, copy)
 

@@ -53,7 +53,10 @@ def is_moving(path: Path) -> bool:
 
 
 def finish_move(path: Path, cluster: str, now_seconds: float) -> Path:
-    """Move the files of the locked directory, and return their new place. Raises OSError."""
+    """Move the files of the locked directory, and return their new place. Raises OSError.
+
+    Without a `cluster`, the copy is never deleted.
+    """
     for name in OWN_FILES:
         if os.path.lexists(path / name):
             (path / name).rename(path / MOVING / name)

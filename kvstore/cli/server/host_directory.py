@@ -37,8 +37,9 @@ def node_directory(root: Path, number: int) -> Path:
 
 
 def has_data(directory: Path) -> bool:
-    """Only MEMBER remains while a node replaces itself."""
-    return os.path.exists(directory / FORMAT) or os.path.exists(directory / MEMBER)
+    """Only MEMBER remains while a node replaces itself. Release 0.4 leaves that file behind when it divides a host."""
+    replacing = os.path.exists(directory / MEMBER) and not os.path.exists(node_directory(directory, 1))
+    return replacing or os.path.exists(directory / FORMAT)
 
 
 def is_removed(directory: Path) -> bool:
