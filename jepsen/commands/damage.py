@@ -44,7 +44,7 @@ JOBS_MAX = 16  # one process checks them all
 )  # fmt: skip
 @click.option(
     "--scrub-seconds", type=click.FloatRange(0), default=0.5, show_default=True, metavar="SECONDS",
-    help="The nodes' setting of that name. With 0, reads and consistency checks must find the damage.",
+    help="The damaged node's setting of that name. With 0, reads and consistency checks must find the damage.",
 )  # fmt: skip
 @click.option(
     "--patience", type=click.FloatRange(1), default=60.0, show_default=True, metavar="SECONDS",

@@ -78,16 +78,20 @@ class Program:
 class SupervisedCluster(ProcessCluster):
     def __init__(self, folder: Path, program: Program, *, victim: str, patience_seconds: float) -> None:
         """`victim` is the only node with a bad disk. `patience_seconds` bounds each wait."""
-        scrub = [f"{SCRUB_FLAG}={program.scrub_seconds}"] if program.scrub_seconds else []
-        super().__init__(folder, len(NAMES), flags=[*FLAGS, *scrub])
+        super().__init__(folder, len(NAMES), flags=FLAGS)
         self.program = program
         self.victim = victim
         self.patience_seconds = patience_seconds
         self.exits: list[str] = []  # of the victim, in this round
         self._supervised = dict(self.nodes)
         self._restarting = asyncio.Lock()
-        for node in self.nodes.values():
-            node.surroundings = program.variables
+
+    async def start(self, *names: str) -> None:
+        """Only the victim scrubs often: the others would find nothing, and take processor time."""
+        for name in names:
+            scrubs = name == self.victim and self.program.scrub_seconds
+            self.nodes[name].surroundings = self.program.variables
+            await self.nodes[name].start(*([f"{SCRUB_FLAG}={self.program.scrub_seconds}"] if scrubs else []))
 
     async def supervise(self) -> None:
         """Restart nodes until cancelled. Raises RoundFailed."""
@@ -96,7 +100,7 @@ class SupervisedCluster(ProcessCluster):
             async with self._restarting:
                 for node in [node for node in self._supervised.values() if not node.running]:
                     await self._note_exit(node)
-                    await node.start()
+                    await self.start(node.name)
 
     async def _note_exit(self, node: NodeProcess) -> None:
         code = await node.ended()
@@ -110,10 +114,8 @@ class SupervisedCluster(ProcessCluster):
             raise RoundFailed(Outcome.CRASH_LOOP, f"{node.name} ended {len(self.exits)} times, last: {how}")
 
     async def bring_up(self, name: str) -> None:
-        node = self.nodes[name]
-        node.surroundings = self.program.variables
-        await node.start()
-        self._supervised[name] = node
+        await self.start(name)
+        self._supervised[name] = self.nodes[name]
 
     async def take_down(self, name: str, how: signal.Signals) -> None:
         """End a node until `bring_up`. It is killed if it does not stop in time."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import signal
-from collections.abc import Iterator, Sequence
+import struct
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -30,6 +30,8 @@ FILE_BYTES_MAX = 256 << 20
 PART_WEIGHTS = {Part.HEADER: 3, Part.POINTERS: 1, Part.NODE_HEADER: 2, Part.KEY: 3, Part.VALUE: 2}
 """Values fill most of a page, but only they have always had checksums."""
 KIND_WEIGHTS = {Kind.LEAF: 4, Kind.BRANCH: 2, Kind.RECORD: 4}  # the others have 1
+_LOG_KEY, _ENTRY = struct.Struct(">QBQ"), 6
+_LINK_BYTES = 510
 
 
 class File(StrEnum):
@@ -41,10 +43,6 @@ class File(StrEnum):
         if self is File.JOURNAL:
             return sorted((directory / "log").glob("journal-*"))
         return sorted((directory / self.value).glob("data.mdb"))
-
-
-SEALED_KEYS = {File.STATE: re.compile(rb"d.{0,508}", re.DOTALL), File.LOG: re.compile(rb"\0.{7}\x06.{8}", re.DOTALL)}
-"""Records that end with the CRC-32 of their key and body: data whose key is stored in one piece, and log entries."""
 
 
 class Harm(StrEnum):
@@ -147,15 +145,31 @@ class Damager:
                         yield block.content(copy), f"it is as in copy {age}, counted from the newest"
 
 
-def remaining_faults(directory: Path) -> Iterator[str]:
-    """What is wrong with the structure of the directory's LMDB files, or with their data records and log entries."""
+def remaining_faults(directory: Path, first_indexes: Mapping[int, int]) -> Iterator[str]:
+    """What is wrong with the structure of the directory's LMDB files, or with their data records and log entries.
+
+    Entries below their group's first index do not count: they stay until the journal brings their compaction to LMDB.
+    """
     for file in (File.STATE, File.LOG):
         for path in file.paths(directory):
             found, name = map_pages(read(path)), path.relative_to(directory)
             yield from (f"{name}: {fault}" for fault in found.faults)
             for key, record in found.records.items():
-                if SEALED_KEYS[file].fullmatch(key) and crc32(key + record[:-4]).to_bytes(4, "little") != record[-4:]:
+                checked = _is_data(key) if file is File.STATE else _is_needed_entry(key, first_indexes)
+                if checked and crc32(key + record[:-4]).to_bytes(4, "little") != record[-4:]:
                     yield f"{name}: the record {key!r} does not match its checksum"
+
+
+def _is_data(key: bytes) -> bool:
+    """The checksum of a longer key covers a part that is stored elsewhere."""
+    return key.startswith(b"d") and len(key) < _LINK_BYTES
+
+
+def _is_needed_entry(key: bytes, first_indexes: Mapping[int, int]) -> bool:
+    if len(key) != _LOG_KEY.size:
+        return False
+    group, kind, index = _LOG_KEY.unpack(key)
+    return bool(kind == _ENTRY and index >= first_indexes.get(group, 0))
 
 
 @contextmanager

@@ -213,10 +213,10 @@ class Round:
         shard, _ = await self._suspect_shard()
         spare = cluster.joining(name)
         await cluster.bring_up(name)
-        replicas, leaver = f"/v1/shards/{shard}/replicas", cluster.healthy[1]
-        for source, target in ((leaver, name), (name, leaver)):
-            await cluster.insist("POST", replicas, {"node": target})
-            await cluster.insist("DELETE", f"{replicas}/{source}", done=404)
+        replicas = f"/v1/shards/{shard}/replicas"
+        await cluster.insist("POST", replicas, {"node": name})
+        for leaver in (cluster.healthy[1], name):  # a removal first builds a replacement, if one is needed
+            await cluster.insist("DELETE", f"{replicas}/{leaver}", done=404)
         await cluster.insist("POST", f"/v1/members/{name}/drain")
 
         async def in_use() -> str | None:
@@ -256,7 +256,7 @@ class Round:
             await self._unscrubbed()
             or await self._incomplete()
             or await self._inconsistent()
-            or self._broken_pages()
+            or await self._broken_pages()
             or await self._unreadable()
             or await self._incomplete()
         )
@@ -296,9 +296,12 @@ class Round:
                 problem = f"the check of shard {shard} gives {report}"
         return problem
 
-    def _broken_pages(self) -> str | None:
+    async def _broken_pages(self) -> str | None:
+        if (status := await self._status()) is None:
+            return f"{self._victim} does not answer"
+        first_indexes = {row["id"]: row["first_index"] for row in status["shards"]}
         with paused(self._node.pid if self._node.running else None):
-            return next(remaining_faults(self._node.data), None)
+            return next(remaining_faults(self._node.data, first_indexes), None)
 
     async def _unreadable(self) -> str | None:
         """The replicas are equal, so what one holds, all hold."""

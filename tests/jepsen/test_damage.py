@@ -50,7 +50,7 @@ def test_the_map_agrees_with_lmdb(tmp_path):
     assert [kinds[kind] for kind in LMDB_KINDS[:3]] == [stat[f"{kind}_pages"] for kind in LMDB_KINDS[:3]]
     assert sorted([*found.free, *(page.number for page in found.pages)]) == list(range(stat["last_pgno"] + 1))
     assert [key for page in found.pages if page.kind is Kind.LEAF for key in page.keys] == list(stored)
-    assert list(remaining_faults(tmp_path)) == []
+    assert list(remaining_faults(tmp_path, {})) == []
 
 
 @pytest.mark.parametrize("harm", Harm)
@@ -93,10 +93,16 @@ def test_damaged_files_can_be_mapped_and_changed_records_are_noticed(tmp_path):
         path.write_bytes(before)
         Damager(tmp_path).damage(rng, File.STATE, rng.choice(list(Harm)), rng.choice(LMDB_KINDS[:3]))
         if map_pages(path.read_bytes()).records != stored:
-            assert list(remaining_faults(tmp_path)), seed
+            assert list(remaining_faults(tmp_path, {})), seed
             noticed += 1
     assert noticed > 50
     assert map_pages(b"").faults
+
+
+def test_a_corrupt_log_entry_counts_until_it_is_compacted(tmp_path):
+    with lmdb.open(str(tmp_path / "log")) as env, env.begin(write=True) as txn:
+        txn.put(log_key(2, LogKind.ENTRY, 7), b"no checksum")
+    assert [len(list(remaining_faults(tmp_path, {2: first}))) for first in (7, 8)] == [1, 0]
 
 
 def test_nothing_is_damaged_without_a_block_that_would_change(tmp_path):
