@@ -32,6 +32,8 @@ from kvstore.client import KVError
 RESULTS_FILE = "damage.json"
 SERIES_ROUNDS_MAX = 20
 """The data, its history and the number of shards grow with each round."""
+REPLACEMENTS_MAX = 3
+"""Per cluster. A node that loses more directories in quick succession stops replacing itself, by design."""
 FIRST_KEYS = 400
 KEPT_MAX = 50  # failures whose files are kept; all keep their logs
 GROUPINGS: dict[str, Callable[[Damage], str]] = {
@@ -118,12 +120,14 @@ class Campaign:
             await model.begin(rng, FIRST_KEYS)
             # This moves the journal into the log's LMDB file, which would otherwise be almost empty.
             await cluster.insist("POST", f"/v1/members/{cluster.victim}/defrag")
-            while results:
+            replacements = 0
+            while results and replacements < REPLACEMENTS_MAX:
                 result, began = results[0], time.monotonic()
                 try:
                     await Round(cluster, client, model, damager, result, self._seed(result.number)).run()
                 finally:
                     result.seconds = round(time.monotonic() - began, 2)
+                replacements += result.outcome is Outcome.REPLACED
                 self._finish(results.popleft())
 
     def _finish(self, result: Result) -> None:

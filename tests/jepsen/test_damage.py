@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import lmdb
@@ -132,9 +133,13 @@ def test_only_the_journal_blocks_that_a_start_needs_are_live(tmp_path):
     ]
     for other in ((5, 3), (6, 0), None):
         assert [block.kind for block in map_blocks(segment, other)] == [Kind.SEGMENT_HEADER]
-    Damager(tmp_path).damage(random.Random(1), File.JOURNAL, Harm.ZEROED_PAGE, Kind.SEGMENT_HEADER)
-    with pytest.raises(DirectoryLost):
-        recover(files, stamp=STAMP, epoch=5, stored=1)
+    intact = recover(files, stamp=STAMP, epoch=5, stored=1)
+    assert [record.number for record in intact] == [2, 3]
+    for seed in range(10):
+        (folder / "journal-0").write_bytes(segment)
+        Damager(tmp_path).damage(random.Random(seed), File.JOURNAL, Harm.FLIPPED_BIT, Kind.RECORD)
+        with suppress(DirectoryLost):
+            assert recover(files, stamp=STAMP, epoch=5, stored=1) != intact
     files.close()
 
 
