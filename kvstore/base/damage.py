@@ -28,7 +28,7 @@ class Repair(StrEnum):
     NO_COPY = "no_copy"  # the shard has no other voter, so only a backup can help
     REBUILT = "rebuilt"  # the replica has received its data and votes again
     REMOVED = "removed"  # the damaged replica has left the node
-    REWRITTEN = "rewritten"  # the file was written again from its intact records
+    REWRITTEN = "rewritten"  # the file was written again from its intact records, or no longer needs the damaged ones
     REPLACED = "replaced"  # the directory was set aside, and the node joined as a new member
 
     @property
@@ -72,9 +72,10 @@ class DiskHealth:
     def unrepaired(self) -> list[Finding]:
         return [finding for finding in self.findings if not finding.repair.is_done]
 
-    def add(self, file: str, shard: int, detail: str, repair: Repair) -> None:
+    def add(self, file: str, shard: int, detail: str, repair: Repair) -> bool:
+        """Return whether the finding is new."""
         if shard != NO_SHARD and any(finding.shard == shard for finding in self.unrepaired()):
-            return
+            return False
         now_ms = self._wall_ms()
         self.findings.append(
             Finding(
@@ -89,6 +90,7 @@ class DiskHealth:
         if len(self.findings) > FINDINGS_MAX:
             self.findings.remove(next((one for one in self.findings if one.repair.is_done), self.findings[0]))
         self.on_change()
+        return True
 
     def advance(self, finding: Finding, repair: Repair) -> None:
         if finding.repair != repair:

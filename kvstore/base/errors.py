@@ -335,10 +335,11 @@ class StorageFault(Exception):
 class DamagedRecord(StorageFault):
     """A stored record failed its checksum or is missing."""
 
-    def __init__(self, text: str, *, data_key: bytes | None = None) -> None:
-        """`data_key` is the full key, if the record holds shard data."""
+    def __init__(self, text: str, *, data_key: bytes | None = None, file: str = "") -> None:
+        """`data_key` is the full key, if the record holds shard data. `file` is empty for the state's."""
         super().__init__(text)
         self.data_key = data_key
+        self.file = file
 
 
 class StartRefused(Exception):

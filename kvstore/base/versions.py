@@ -42,6 +42,7 @@ class Feature(StrEnum):
     ALARMS = "raising an etcd alarm"
     HOSTS = "draining, checking or removing a whole host"
     SELF_REPLACEMENT = "replacing a node that has lost its data directory"
+    INVENTORY = "requiring an inventory in every data file, and verifying a leader's copy before a rebuild"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -61,6 +62,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.ALARMS: "0.4.0",
     Feature.HOSTS: "0.4.0",
     Feature.SELF_REPLACEMENT: "0.5.0",
+    Feature.INVENTORY: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -5,6 +5,7 @@ to the copy in one step.
 
 Invariant: the copy is durable and holds the last commit before the rename, and the rename is durable before the next
            commit. A crash therefore leaves the old file or the new one, with the same records.
+Invariant: the copy replaces the file only if every page and record of it has passed the check of `file_check`.
 Invariant: a failure before the switch leaves the store running on the old file.
 """
 
@@ -14,6 +15,7 @@ import asyncio
 import os
 import stat
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import lmdb
@@ -21,6 +23,9 @@ import lmdb
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
 from kvstore.storage.disk_watch import disk_space
+from kvstore.storage.errors import FileDamaged
+from kvstore.storage.file_check import damaged_records
+from kvstore.storage.inventory.blocks import Layout
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.os_limits import explain_limit
@@ -32,14 +37,19 @@ HEADROOM_BYTES = 2 * JOURNAL_BYTES_MAX
 WASTE_BYTES_MIN = 16 * MIB
 
 
+class CopyDamaged(Unavailable):
+    """The copy failed its check, so the file is probably damaged too."""
+
+
 class DefragJob:
     """One rewrite of the file in `folder`.
 
     `only_if_wasteful`: skip the file unless the space gained is at least WASTE_BYTES_MIN and the size of the copy.
     """
 
-    def __init__(self, folder: Path, *, only_if_wasteful: bool) -> None:
+    def __init__(self, folder: Path, layout: Layout, *, only_if_wasteful: bool) -> None:
         self._folder = folder
+        self._layout = layout
         self._only_if_wasteful = only_if_wasteful
         self._copied_id = -1
         self._released_bytes = 0
@@ -64,7 +74,8 @@ class DefragJob:
         except KVError as error:
             self._error = error
         except (OSError, lmdb.Error) as error:
-            self._error = Unavailable(f"can't copy {path}: {explain_limit(error, self._folder.parent) or error}")
+            limit = explain_limit(error, self._folder.parent)
+            self._error = (Unavailable if limit else CopyDamaged)(f"can't copy {path}: {limit or error}")
         finally:
             (self._folder / COPY_FILE).unlink(missing_ok=True)
 
@@ -76,9 +87,10 @@ class DefragJob:
             os.fchmod(file.fileno(), mode)
             env.copyfd(file.fileno(), compact=True)
             sync_file(file.fileno())
-        with lmdb.open(str(path), subdir=False, readonly=True, lock=False) as copy:
-            if copy.stat()["entries"] != env.stat()["entries"]:
-                raise Unavailable(f"the copy of {self._folder / DATA_FILE} does not match it and was discarded")
+        with suppress(FileDamaged):
+            if not damaged_records(path, self._layout, shared=False):
+                return
+        raise CopyDamaged(f"the copy of {self._folder / DATA_FILE} is damaged and was discarded; see `kvctl doctor`")
 
     # -- event loop
 

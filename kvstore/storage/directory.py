@@ -6,6 +6,8 @@
     log/      LMDB environment and journal of the Raft logs; both record the directory id
     state/    LMDB environment of all shards' data; records the directory id
     MEMBER    a second copy of the node's identity, and its peers (node/member_file)
+    SUSPECT   says whether to check the files at the next start (`suspect_marker`)
+    HEALTH    damage that was found, and the time of the last scrub (node/health_file)
     lost-*/   files that were set aside (`lost_copies`)
     reserve   space released when the disk is full (`disk_watch`)
 
@@ -19,9 +21,11 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import os
 import secrets
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import lmdb
@@ -32,6 +36,7 @@ from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.file_check import Rewrite, has_inventory, repair_file
 from kvstore.storage.format_file import (
     FORMAT,
     FORMAT_COPY,
@@ -45,20 +50,24 @@ from kvstore.storage.format_file import (
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.suspect_marker import SUSPECT, SuspectMarker
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 __all__ = ["FORMAT", "DataDirectory", "DiskWatch"]
 
-FORMAT_VERSION = 5  # the newest
-_FORMAT_FROM = {Feature.HISTORY: 4, Feature.FAIRNESS: FORMAT_VERSION}  # until the first of these, the next two apply
+logger = logging.getLogger(__name__)
+
+FORMAT_VERSION = 6  # the newest
+_FORMAT_FROM = {Feature.HISTORY: 4, Feature.FAIRNESS: 5, Feature.INVENTORY: 6}  # until the first, the next two apply
 
 LOCK = "LOCK"
 LOG = "log"
 STATE = "state"
 MEMBER = "MEMBER"
+HEALTH = "HEALTH"
 LOST_PREFIX = "lost-"
-OWN_FILES = (FORMAT, FORMAT_COPY, LOG, STATE, "policy", "policy.copy", "HEALTH", "SUSPECT")
+OWN_FILES = (FORMAT, FORMAT_COPY, LOG, STATE, "policy", "policy.copy", HEALTH, SUSPECT)
 """What belongs to one node id, and moves as a whole. FORMAT is first, so that a part is never taken for the whole."""
 
 _STAMP_KEYS = {LOG: log_key(NODE, LogKind.STAMP), STATE: STAMP}
@@ -76,27 +85,65 @@ class DataDirectory:
         self._lock = lock
         self._version = version
         self._in_use: set[str] = set()  # LOG, STATE
+        self.marker = SuspectMarker(path)
+        self.was_checked = False  # every page was read when it was opened
+        self.rewrites: list[Rewrite] = []  # by that check
 
     @classmethod
-    def open(cls, path: Path | str, *, map_bytes: int = LMDB_MAP_BYTES) -> DataDirectory:
+    def open(
+        cls,
+        path: Path | str,
+        *,
+        map_bytes: int = LMDB_MAP_BYTES,
+        verify: bool = False,
+        before_lmdb: Callable[[SuspectMarker], None] = lambda _: None,
+    ) -> DataDirectory:
         """Lock the directory, then initialize or validate it.
 
+        With `verify`, or if the marker is set, every page is checked, and a damaged file is written again.
         Raises StartRefused, or DirectoryLost if the node must be replaced.
         """
         path = Path(path)
         try:
             make_private_directory(path)
-            lock = lock_directory(path)
-        except OSError as error:
-            raise StartRefused(f"can't use the directory {path}: {error}") from error
-        try:
-            return cls(path, lock, *_check(path, map_bytes))
+            with contextlib.ExitStack() as undo:
+                lock = lock_directory(path)
+                undo.callback(os.close, lock)
+                directory = cls(path, lock, *_check(path, map_bytes))
+                undo.callback(directory.marker.close)
+                directory._repair(verify)
+                directory.marker.on_start()
+                before_lmdb(directory.marker)
+                for part in (LOG, STATE):
+                    _check_stamp(path / part, directory.stamp, part, map_bytes)
+                undo.pop_all()
+                return directory
         except (OSError, lmdb.Error) as error:
-            os.close(lock)
             raise StartRefused(f"can't use the directory {path}: {error}") from error
-        except BaseException:
-            os.close(lock)
-            raise
+
+    def _repair(self, verify: bool) -> None:
+        """A log without an inventory is checked too, because it gets one as it opens."""
+        marker = self.marker
+        if marker.crash:
+            logger.error("the previous process crashed, possibly on damaged data:\n%s", marker.crash)
+        self.was_checked = verify or marker.is_set
+        for part in (LOG, STATE):
+            folder, file = self.path / part, f"{part}/{DATA_FILE}"
+            if not (folder / DATA_FILE).exists():
+                raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}", file=file)
+            if self.was_checked:
+                logger.warning("checking every page of %s", folder / DATA_FILE)
+            elif part == STATE or not self.is_shared or has_inventory(folder):
+                continue
+            if rewrite := repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, "")):
+                self.rewrites.append(rewrite)
+        if self.was_checked:
+            marker.clear()
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether a release without an inventory may open the directory."""
+        return self._version < _FORMAT_FROM[Feature.INVENTORY]
 
     def begins(self, part: str) -> None:
         """Mark LOG or STATE as in use: it may now hold data that a format 1 reader would miss."""
@@ -126,6 +173,8 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock. Close the stores first."""
         if self._lock >= 0:
+            self.marker.clear()
+            self.marker.close()
             os.close(self._lock)
             self._lock = -1
 
@@ -160,18 +209,11 @@ def lock_directory(path: Path) -> int:
 
 
 def _check(path: Path, map_bytes: int) -> Format:
-    """Validate or initialize the directory and return its format and id."""
+    """Return the directory's format and id. A new directory is initialized."""
     names = {name for name in os.listdir(path) if not name.startswith(LOST_PREFIX)}
-    names -= {LOCK, RESERVE, "lost+found"}
+    names -= {LOCK, RESERVE, SUSPECT, HEALTH, "lost+found"}
     if FORMAT in names:
-        found = read_format(path, newest=FORMAT_VERSION)
-        for part in (LOG, STATE):
-            try:
-                _check_stamp(path / part, found.stamp, part, map_bytes)
-            except DirectoryLost as error:
-                error.file = f"{part}/{DATA_FILE}"
-                raise
-        return found
+        return read_format(path, newest=FORMAT_VERSION)
     foreign = names - {LOG, STATE, *UNFINISHED_FILES, "REASON"}
     if foreign and MEMBER not in names:
         raise StartRefused(
@@ -183,8 +225,6 @@ def _check(path: Path, map_bytes: int) -> Format:
 
 
 def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
-    if not (folder / DATA_FILE).exists():
-        raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}")
     environment = open_environment(folder, map_bytes=map_bytes)
     key = _STAMP_KEYS[part]
     try:
@@ -192,13 +232,14 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
             raw = txn.get(key)
         found = records.unseal(key, raw).decode() if raw is not None else "none"
     except (lmdb.Error, DamagedRecord) as error:
-        raise load_failure(folder / DATA_FILE, error) from error
+        raise load_failure(folder / DATA_FILE, error, file=f"{part}/{DATA_FILE}") from error
     finally:
         environment.close()
     if found != stamp:
         raise DirectoryLost(
             f"{folder / DATA_FILE} does not belong to this directory (directory id {found}, expected {stamp}): "
-            f"its {part} is lost"
+            f"its {part} is lost",
+            file=f"{part}/{DATA_FILE}",
         )
 
 

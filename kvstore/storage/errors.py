@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.base.errors import StartRefused
+from kvstore.base.errors import DamagedRecord, StartRefused
 
 
 class DirectoryLost(StartRefused):
@@ -20,3 +20,17 @@ class DirectoryLost(StartRefused):
 
 class SnapshotLost(Exception):
     """The snapshot's read transaction was closed, for example to grow the map. Open a new snapshot."""
+
+
+class FileDamaged(DamagedRecord):
+    """An LMDB file's pages, its inventory, or a record that no shard owns is damaged.
+
+    Rebuilding a replica cannot repair that, and writing to the file could spread it. The node stops, and its next start
+    writes the file again from the intact records (`file_check`).
+    """
+
+    def __init__(self, text: str, *, file: str) -> None:
+        """`file` is relative to the data directory."""
+        super().__init__(f"{file} is damaged: {text}")
+        self.file = file
+        self.text = text

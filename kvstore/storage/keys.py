@@ -11,6 +11,8 @@ starts with one letter:
     x  shard (8)                          marks a range whose install or destruction is unfinished
     r  number (8)                         part of a flush run that is not yet moved into place
     m  name                               environment metadata
+    y                                     the inventory's commit record
+    z  end of a range                     a block of the inventory (`inventory`)
 
 Invariant: these layouts are stored on disk; changing one requires a new FORMAT_VERSION.
 Invariant: data keys sort by full key, and entries by index.
@@ -40,6 +42,8 @@ class LogKind(IntEnum):
     START = 5  # (index, term) of the last compacted entry
     ENTRY = 6
     JOURNAL = 7  # under NODE: (journal epoch, number) of the last journal record applied to LMDB
+    INVENTORY = 8  # under NODE, followed by the end of a range instead of an index
+    COMMIT = 9  # under NODE: the inventory's commit record
 
 
 def log_key(group: int, kind: LogKind, index: int = 0) -> bytes:
@@ -64,6 +68,8 @@ SESSION = b"s"
 INCOMPLETE = b"x"
 RUN = b"r"
 META = b"m"
+COMMIT = b"y"
+INVENTORY = b"z"
 
 STAMP = META + b"stamp"
 

@@ -12,18 +12,32 @@ from pathlib import Path
 
 import lmdb
 
-from kvstore.base.errors import StartRefused, StorageFault
+from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
 from kvstore.base.limits import MIB
-from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
+from kvstore.storage.lmdb_pages import META_PAGES, UNWRITTEN_BYTES_MAX
 from kvstore.storage.os_limits import errno_of
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 LOCK_FILE = "lock.mdb"
 COPY_FILE = "data.mdb.defrag"
-_META_PAGES = 2
 READERS_MAX = 128  # the event loop, open snapshots and external tools
 _GROW_BYTES_MIN = 1 * MIB
+DAMAGE_ERRORS = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.PageFullError,
+    lmdb.CursorFullError,
+    lmdb.BadTxnError,
+    lmdb.BadValsizeError,
+    lmdb.IncompatibleError,
+    lmdb.InvalidError,
+    lmdb.KeyExistsError,
+    lmdb.NotFoundError,
+    lmdb.MapResizedError,
+    getattr(lmdb, "ProblemError", lmdb.CorruptedError),  # LMDB 1.0
+)
 
 
 def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
@@ -44,8 +58,9 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             metasync=True,
             writemap=False,  # a writable map would let a stray pointer write into the file
         )
-    except (lmdb.InvalidError, lmdb.CorruptedError) as error:
-        raise DirectoryLost(f"{folder / DATA_FILE} is not a valid LMDB file: {error}") from error
+    except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
+        text = f"{folder / DATA_FILE} is not a valid LMDB file: {error}"
+        raise DirectoryLost(text, file=f"{folder.name}/{DATA_FILE}") from error
     except (lmdb.Error, OSError) as error:
         raise StartRefused(f"can't open {folder / DATA_FILE}: {error}") from error
 
@@ -63,11 +78,20 @@ def grow_map(environment: lmdb.Environment) -> int:
     return map_bytes
 
 
-def load_failure(where: object, error: BaseException) -> StartRefused:
+def load_failure(where: object, error: BaseException, *, file: str) -> StartRefused:
     """What to raise when a store fails to load. Only damage loses a directory; a lack of resources never does."""
     if errno_of(error) is not None or isinstance(error, lmdb.ReadersFullError):
         return StartRefused(f"can't load {where}: {error}")
-    return DirectoryLost(f"{where} can't be read: {error}")
+    return DirectoryLost(f"{where} can't be read: {error}", file=file)
+
+
+def commit_failure(where: object, error: lmdb.Error | DamagedRecord, *, file: str) -> StorageFault:
+    """The fatal error of a writer thread: FileDamaged, unless the disk or the system refused the write."""
+    if isinstance(error, FileDamaged):
+        return error
+    if isinstance(error, (DamagedRecord, *DAMAGE_ERRORS)):
+        return FileDamaged(str(error), file=file)
+    return write_failure(where, error)
 
 
 def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
@@ -82,10 +106,21 @@ def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
     return StorageFault(f"{where}: a write failed: {error}{space}")
 
 
+def ends_in_file(environment: lmdb.Environment) -> bool:
+    """Whether the last page is plausible. With a damaged number, the next write could extend the file by terabytes."""
+    if not isinstance(environment, lmdb.Environment):  # a simulated one has no pages
+        return True
+    used = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
+    try:
+        return used <= os.stat(os.path.join(environment.path(), DATA_FILE)).st_size + UNWRITTEN_BYTES_MAX
+    except OSError:  # the disk watch reports a directory that has gone
+        return True
+
+
 def live_bytes(environment: lmdb.Environment) -> int:
     """The size of the file without its free pages."""
     tree = environment.stat()
-    return (_META_PAGES + tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"]
+    return (META_PAGES + tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"]
 
 
 def sizes(environment: lmdb.Environment, folder: Path) -> dict[str, int]:

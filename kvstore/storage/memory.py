@@ -18,6 +18,13 @@ from typing import Generic, TypeVar, cast
 import lmdb
 
 from kvstore.base.limits import KIB, LOG_CACHE_BYTES
+from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.file_check import Rewrite
+from kvstore.storage.inventory.audit import TransactionSource, audit_all
+from kvstore.storage.inventory.blocks import LOG_LAYOUT, STATE_LAYOUT, Layout
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.salvage import salvage
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.log.journaled_env import LeftInJournal
 from kvstore.storage.log.memory_journal import MemoryFiles
 from kvstore.storage.log.store import EnvLogStore
@@ -44,6 +51,7 @@ class MemoryDisk:
         self.log_files = MemoryFiles()
         self.state_env = MemoryEnvironment()
         self.failure: BaseException | None = None  # set: the next commit of each store fails with it
+        self.suspect: FileDamaged | None = None  # what the marker of `suspect_marker` would hold
         self._writers: list[MemoryWriter[object]] = []
 
     def crash(self, rng: random.Random | None = None) -> None:
@@ -57,6 +65,7 @@ class MemoryDisk:
         self.log_env.wipe()
         self.log_files.wipe()
         self.state_env.wipe()
+        self.suspect = None
 
     def durable_log(self, key: bytes) -> bytes | None:
         """Return a log record as a restart would find it now."""
@@ -65,7 +74,7 @@ class MemoryDisk:
             return self.log_env.current.data.get(key)
         txn = MemoryTransaction(self.log_env, write=True, buffers=False)
         try:
-            left.apply(cast("lmdb.Transaction[bytes]", txn))
+            left.apply(Writer(cast("lmdb.Transaction[bytes]", txn), LOG_LAYOUT, b""))
             return cast("bytes | None", txn.get(key))
         finally:
             txn.abort()
@@ -74,8 +83,19 @@ class MemoryDisk:
         """Apply the journal to `log_env`, as if that had happened just before the crash."""
         self.log_files.lose_power()
         self.log_env.commits_left = None
-        with self.log_env.begin(write=True) as txn:
-            self._left().apply(cast("lmdb.Transaction[bytes]", txn))
+        left = self._left()
+        with Writer.transaction(cast(lmdb.Environment, self.log_env), LOG_LAYOUT) as txn:
+            left.apply(txn)
+
+    def on_damage(self, error: FileDamaged) -> None:
+        self.suspect = error
+
+    def repair(self) -> list[Rewrite]:
+        """Do what `file_check.repair_file` does to both files of a stopped node. Raises DirectoryLost."""
+        self.log_env.commits_left = self.state_env.commits_left = None
+        known, self.suspect = self.suspect, None
+        rewrites = _repair(self.log_env, LOG_LAYOUT, known), _repair(self.state_env, STATE_LAYOUT, known)
+        return [rewrite for rewrite in rewrites if rewrite is not None]
 
     def _left(self) -> LeftInJournal:
         return LeftInJournal.read(cast(lmdb.Environment, self.log_env), self.log_files)
@@ -86,6 +106,28 @@ class MemoryDisk:
     def detach(self, writer: MemoryWriter[object]) -> None:
         if writer in self._writers:
             self._writers.remove(writer)
+
+
+def _repair(env: MemoryEnvironment, layout: Layout, known: FileDamaged | None) -> Rewrite | None:
+    if not env.current.keys:
+        return None
+    reason = known.text if known is not None and known.file == layout.file else ""
+    try:
+        with Reader.begin(cast(lmdb.Environment, env), layout) as reader:
+            source = TransactionSource(reader)
+            try:
+                for _ in audit_all(source, layout, reader.listed_to):
+                    pass
+            except FileDamaged as error:
+                reason = error.text
+            if not reason:
+                return None
+            copy = MemoryEnvironment()
+            lost = salvage(source, lambda _: (), cast(lmdb.Environment, copy), layout, reader.listed_to)
+    except FileDamaged as error:
+        raise DirectoryLost(f"{error}; it is beyond repair", file=layout.file) from error
+    env.current, env.last_id = copy.current, copy.last_id
+    return Rewrite(layout.file, reason, lost)
 
 
 class MemoryWriter(Generic[Job]):

@@ -120,7 +120,8 @@ class MemoryTransaction:
         self._open = False
         env = self._env
         env.current = self.version
-        env.last_id = self._id
+        if self._undo:  # as in LMDB, a transaction that changes nothing takes no id
+            env.last_id = self._id
         env.writer = None
         if env.commits_left is not None:
             env.commits_left -= 1
@@ -179,6 +180,9 @@ class MemoryCursor:
 
     def key(self) -> Any:
         return self._shown(self._key)
+
+    def value(self) -> Any:
+        return self._shown(self._txn.version.data.get(self._key, b""))
 
     def set_range(self, key: bytes) -> bool:
         return self._at(bisect_left(self._txn.version.keys, key))

@@ -60,6 +60,11 @@ def is_sound(key: bytes, record: bytes | memoryview) -> bool:
     return len(record) >= CRC_BYTES and crc32(record, crc32(key)) == _RESIDUE
 
 
+def are_sound(keys: Iterable[bytes], raws: Iterable[bytes]) -> bool:
+    """`is_sound` for each pair, without a call for each."""
+    return set(map(crc32, raws, map(crc32, keys))) <= {_RESIDUE}
+
+
 def check(key: bytes, record: bytes | memoryview) -> None:
     if not is_sound(key, record):
         raise DamagedRecord(f"the record {key!r} ({len(record)} bytes) does not match its checksum")

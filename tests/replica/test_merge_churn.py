@@ -21,7 +21,8 @@ from kvstore.host import flush as flush_module
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.replica import Replica
 from kvstore.state.merge import is_over, nodes_of
-from kvstore.storage.keys import DATA, LogKind, parse_log_key
+from kvstore.storage.inventory.blocks import LOG_LAYOUT
+from kvstore.storage.keys import DATA
 from tests.replica.ambush import STEPS as AIMS
 from tests.replica.merges import Mergers
 from tests.replica.splits import check_ranges
@@ -121,7 +122,7 @@ class MergeStorm(Storm):
         rng = self.world.rng
         node.disk.settle()
         log, state = node.disk.log_env, node.disk.state_env
-        entries = [key for key in log.current.keys if parse_log_key(key)[1] == LogKind.ENTRY]
+        entries = [key for key in log.current.keys if LOG_LAYOUT.is_replicated(key)]
         records = [key for key in state.current.keys if key.startswith(DATA)]
         for env, keys in ((log, entries), (state, records)):
             for key in rng.sample(keys, min(len(keys), rng.choice((0, 1, 4)))):

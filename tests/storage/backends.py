@@ -13,8 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.limits import MIB
+from kvstore.storage.inventory.blocks import END, LOG_LAYOUT, STATE_LAYOUT, Layout
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.log.store import EnvLogStore, LmdbLogStore
 from kvstore.storage.memory import SETTLED_AT_ONCE, MemoryDisk, MemoryLogStore, MemoryStateStore
+from kvstore.storage.memory_env import MemoryEnvironment
 from kvstore.storage.protocol import LogStore, ShardImage, StateStore
 from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
 from raft.types import Entry, EntryKind
@@ -122,6 +126,22 @@ class LmdbBackend(Backend):
         for store in self._open:
             store.close()
         self._open.clear()
+
+
+def record_count(store: EnvLogStore | EnvStateStore) -> int:
+    """The records in the store's LMDB file, without those of the inventory."""
+    layout = LOG_LAYOUT if isinstance(store, EnvLogStore) else STATE_LAYOUT
+    with Reader.begin(store._env, layout) as reader:
+        stored = [key for key, _ in reader.stored(b"", END) if not layout.owns(key)]
+        assert stored == [key for key, _ in reader.listed(b"", END)]
+    return len(stored)
+
+
+def memory_writer(layout: Layout = STATE_LAYOUT) -> Writer:
+    """An open transaction on a new, empty environment."""
+    env = MemoryEnvironment()
+    open_inventory(env, layout, shared=False, list_all=True)
+    return Writer(env.begin(write=True), layout, END)
 
 
 async def durable(start: Callable[[Callable[[], None]], None]) -> None:

@@ -272,10 +272,11 @@ def test_crashes_of_the_memory_disk_are_of_many_kinds() -> None:
     async def one(seed: int) -> None:
         disk, watch = MemoryDisk(latency=lambda: 1.0), Watch()
         state = MemoryStateStore(disk, loop=asyncio.get_running_loop(), on_fatal=watch.on_fatal)
+        opened_id = disk.state_env.last_id
         state.destroy_shard(2, b"k", b"l", watch.on_done)
         disk.crash(random.Random(seed))
         state = MemoryStateStore(disk, loop=asyncio.get_running_loop(), on_fatal=watch.on_fatal)
-        outcomes.add((disk.state_env.last_id > 0, bool(state.incomplete())))
+        outcomes.add((disk.state_env.last_id > opened_id, bool(state.incomplete())))
         assert (watch.done, watch.fatal) == (0, [])
 
     for seed in range(30):

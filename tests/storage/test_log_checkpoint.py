@@ -10,6 +10,8 @@ import pytest
 
 from kvstore.base.limits import MIB
 from kvstore.storage import records
+from kvstore.storage.inventory.blocks import LOG_LAYOUT
+from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.writes import GroupWrite, apply_all
@@ -36,10 +38,11 @@ def random_write(rng: random.Random, log: GroupLogView, term: int) -> LogWrite:
 
 def contents(batches: list[list[GroupWrite]]) -> tuple[dict, dict]:
     env, sweeps = MemoryEnvironment(), {}
+    open_inventory(env, LOG_LAYOUT, shared=False, list_all=True)
     for batch in batches:
-        with env.begin(write=True) as txn:
+        with Writer.transaction(env, LOG_LAYOUT) as txn:
             apply_all(txn, batch, sweeps, lambda: None)
-    return env.current.data, sweeps
+    return {key: raw for key, raw in env.current.data.items() if not LOG_LAYOUT.owns(key)}, sweeps
 
 
 @pytest.mark.parametrize("seed", range(20))

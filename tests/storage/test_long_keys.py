@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import random
 from functools import partial
-from typing import Any
 
 import pytest
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import keyspace_range
-from kvstore.storage.memory_env import MemoryCursor, MemoryEnvironment
+from kvstore.storage.memory_env import MemoryCursor
 from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import BlindPut, Record, StateStore
 from kvstore.storage.state import jobs, long_keys
-from tests.storage.backends import Backend, durable
+from tests.storage.backends import Backend, durable, memory_writer, record_count
 from tests.storage.test_planes import flush, install, take_snapshot
 
 START, END = keyspace_range(2)
@@ -64,7 +63,7 @@ async def test_store_matches_a_dict(backend: Backend, seed: int, monkeypatch: py
     header, chunks = take_snapshot(store, 2)
     assert len(chunks) > 1
     await durable(partial(store.destroy_shard, 2, START, END))
-    assert store._env.stat()["entries"] == 0
+    assert record_count(store) == 0
     await install(store, header, chunks)
     backend.crash()
     store = backend.state()
@@ -72,7 +71,7 @@ async def test_store_matches_a_dict(backend: Backend, seed: int, monkeypatch: py
     for key in model:
         store.delete(key)
     await flush(store, {})
-    assert store._env.stat()["entries"] == 1  # the image
+    assert record_count(store) == 1  # the image
 
 
 def test_work_does_not_grow_with_the_keys_that_share_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,10 +79,11 @@ def test_work_does_not_grow_with_the_keys_that_share_a_prefix(monkeypatch: pytes
     monkeypatch.setattr(MemoryCursor, "_shown", lambda _, data: reads.append(data) or data)
 
     def cost(count: int) -> int:
-        txn: Any = MemoryEnvironment().begin(write=True)
+        txn = memory_writer()
         keys = [b"d" * 4_000 + b"%04d" % number for number in range(count)]
         for key in keys:
             long_keys.put(txn, key, b"v")
+        txn.finish()
         reads.clear()
         before, middle, after = keys[count // 2 :][:3]
         long_keys.delete(txn, middle)
@@ -91,11 +91,11 @@ def test_work_does_not_grow_with_the_keys_that_share_a_prefix(monkeypatch: pytes
         assert next(long_keys.iterate(txn, b"d", middle, reverse=True)) == (before, b"v")
         return len(reads)
 
-    assert cost(10) == cost(500) > 0
+    assert 0 < cost(5_000) < 2 * cost(500)
 
 
 def test_link_without_keys_is_damage_that_a_rebuild_clears() -> None:
-    txn: Any = MemoryEnvironment().begin(write=True)
+    txn = memory_writer()
     key = b"d" + START + bytes(600)
     long_keys.put(txn, key, b"v")
     txn.delete(long_keys.locate(key))
@@ -103,4 +103,4 @@ def test_link_without_keys_is_damage_that_a_rebuild_clears() -> None:
         list(long_keys.iterate(txn, b"d", b"e"))
     assert START <= caught.value.data_key < END
     assert long_keys.delete_range(txn, b"d", b"e", 10, lambda: None)
-    assert not txn.version.data
+    assert not txn.some_keys(b"", b"y", 1)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Protocol
 
 import lmdb
@@ -25,8 +26,13 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import JOURNAL_BYTES_MAX
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
+from kvstore.storage.inspection import Inspections
+from kvstore.storage.inventory.blocks import LOG_LAYOUT
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer as InventoryWriter
+from kvstore.storage.inventory.writer import open_inventory
 from kvstore.storage.keys import NODE, LogKind, log_key
-from kvstore.storage.lmdb_env import grow_map, load_failure, write_failure
+from kvstore.storage.lmdb_env import DAMAGE_ERRORS, commit_failure, grow_map, load_failure, write_failure
 from kvstore.storage.log.journal import STAMP_BYTES, Journal, JournalFiles, check_unused, recover
 from kvstore.storage.log.writes import GroupWrite, Sweep, apply_all, destroyed_groups, garbage_of, sweep_some
 from kvstore.storage.pace import Pace
@@ -74,7 +80,7 @@ class LeftInJournal:
     @classmethod
     def read(cls, env: lmdb.Environment, files: JournalFiles) -> LeftInJournal:
         """Raises DirectoryLost, DamagedRecord."""
-        with env.begin() as txn:
+        with Reader.begin(env, LOG_LAYOUT) as txn:
             raw, stamp = txn.get(_JOURNAL_KEY), txn.get(_STAMP_KEY)
         stamp = (b"" if stamp is None else records.unseal(_STAMP_KEY, stamp)).ljust(STAMP_BYTES, b"-")
         if raw is None:  # any journal files are left from an interrupted first start
@@ -84,7 +90,7 @@ class LeftInJournal:
         found = recover(files, stamp=stamp, epoch=epoch, stored=stored)
         return cls(stamp, epoch, [write for record in found for write in record.writes])
 
-    def apply(self, txn: lmdb.Transaction[bytes]) -> int:
+    def apply(self, txn: InventoryWriter) -> int:
         """Apply the writes, then record and return the next journal epoch."""
         groups = {write.head.group for write in self.writes}
         sweeps = {group: sweep for group in groups if (sweep := garbage_of(txn, group)) is not None}
@@ -118,8 +124,9 @@ class JournaledEnv:
         pacer: Pace,
         segment_bytes: int,
         store_bytes: int,
+        shared: bool,
     ) -> None:
-        """Replay the journal into LMDB. Raises StartRefused, DirectoryLost."""
+        """Replay the journal into LMDB. Raises StartRefused, DirectoryLost. For `shared`, see `open_inventory`."""
         self.env = env
         self._files = files
         self._where = where
@@ -138,20 +145,26 @@ class JournaledEnv:
         self._defrags: list[DefragJob] = []  # wait until the journal's content is queued for LMDB
         self._closed = False
         self._failed = False
+        self.inspections = Inspections(self.begin, where if isinstance(where, Path) else None)
         try:
+            open_inventory(env, LOG_LAYOUT, shared=shared, list_all=True)
             self._journal = self._replay(segment_bytes)
-            with self.env.begin() as txn:
+            with self.begin() as txn:
                 self._sweeps = destroyed_groups(txn)  # owned by the LMDB thread
         except BaseException as error:
             self._files.close()
             self.env.close()
             if isinstance(error, lmdb.Error | DamagedRecord):
-                raise load_failure(where, error) from error
+                raise load_failure(where, error, file=LOG_LAYOUT.file) from error
             raise
         self._writer = writers.journal(self._append, self.fail)
         self._storer = writers.store(self._store, self.fail, self._idle)
 
     # -- the loop
+
+    def begin(self) -> Reader:
+        """A transaction that must end within this step of the loop. Raises FileDamaged."""
+        return Reader.begin(self.env, LOG_LAYOUT)
 
     def submit(self, writes: tuple[GroupWrite, ...], done: Done, *, entry_bytes: int = 0) -> None:
         """`done` runs on the loop once they are durable."""
@@ -159,18 +172,25 @@ class JournaledEnv:
         self._submit(_Submission(writes, entry_bytes, self._loop.time()), done)
 
     def put_now(self, key: bytes, value: bytes) -> None:
-        """Write directly to LMDB, bypassing the journal, and block until durable. Raises StorageFault."""
+        """Write directly to LMDB, bypassing the journal, and block until durable. Raises StorageFault.
+
+        It commits twice. If a file loses its last transaction, the journal makes up for any other write.
+        """
+        for _ in range(2):
+            self._put_now(key, value)
+
+    def _put_now(self, key: bytes, value: bytes) -> None:
         self._pacer.suspend()  # the LMDB thread may hold the write lock while waiting for the loop
         try:
             while True:
                 try:
-                    with self.env.begin(write=True) as txn:
+                    with InventoryWriter.transaction(self.env, LOG_LAYOUT) as txn:
                         txn.put(key, value)
                     return
                 except lmdb.MapFullError:
                     self._grow()
         except lmdb.Error as error:
-            raise write_failure(self._where, error) from error
+            raise commit_failure(self._where, error, file=LOG_LAYOUT.file) from error
         finally:
             self._pacer.resume()
 
@@ -183,6 +203,12 @@ class JournaledEnv:
         if not self._storing:
             self._store_if_due()
 
+    def store_now(self) -> None:
+        """Move the journal's content to LMDB without waiting for more, so that compacted entries are deleted."""
+        if self._unstored and not self._storing:
+            self._storing = True
+            self._store_unstored()
+
     @property
     def queued_bytes(self) -> int:
         return self._queued_bytes
@@ -194,6 +220,10 @@ class JournaledEnv:
             return 0.0
         oldest = self._pending[0] if self._pending else self._held[0][0]
         return self._loop.time() - oldest.submitted_at
+
+    @property
+    def is_storing(self) -> bool:
+        return self._storing
 
     @property
     def journal_bytes(self) -> int:
@@ -215,6 +245,7 @@ class JournaledEnv:
             rest = [*self._unstored, *self._pending]
             if rest and not (self._writer.failed or self._storer.failed):
                 self._storer.submit(self._take_unstored(rest), nobody_waits)
+        self.inspections.close()
         self._pacer.release()
         self._storer.close()
         self._files.close()
@@ -287,6 +318,7 @@ class JournaledEnv:
 
     def _switch(self, job: DefragJob) -> None:
         if not self._closed and job.is_current(self.env):
+            self.inspections.close()
             self.env = job.replace(self.env)
 
     # -- the threads
@@ -314,7 +346,7 @@ class JournaledEnv:
                     pass
                 job.run(self.env, partial(self._storer.on_loop, partial(self._switch, job)))
 
-    def _write_stores(self, batch: Sequence[_Store], txn: lmdb.Transaction[bytes], sweeps: dict[int, Sweep]) -> None:
+    def _write_stores(self, batch: Sequence[_Store], txn: InventoryWriter, sweeps: dict[int, Sweep]) -> None:
         submissions = chain.from_iterable(store.submissions for store in batch)
         writes = chain.from_iterable(submission.writes for submission in submissions)
         count = apply_all(txn, writes, sweeps, self._pacer.checkpoint)
@@ -328,12 +360,12 @@ class JournaledEnv:
             self._transact(lambda txn, sweeps: sweep_some(txn, sweeps, SWEEP_WHEN_IDLE, self._pacer.checkpoint))
         return bool(self._sweeps)
 
-    def _transact(self, work: Callable[[lmdb.Transaction[bytes], dict[int, Sweep]], None]) -> None:
+    def _transact(self, work: Callable[[InventoryWriter, dict[int, Sweep]], None]) -> None:
         """Run `work` in one paced, durable transaction. If the map is full, grow it and retry."""
         while True:
             sweeps = dict(self._sweeps)
             try:
-                with self.env.begin(write=True) as txn:
+                with InventoryWriter.transaction(self.env, LOG_LAYOUT) as txn:
                     self._pacer.start()
                     try:
                         work(txn, sweeps)
@@ -342,13 +374,14 @@ class JournaledEnv:
             except lmdb.MapFullError:
                 self._storer.on_loop(self._grow)
                 continue
-            except lmdb.Error as error:
-                raise write_failure(self._where, error) from error
+            except (lmdb.Error, DamagedRecord) as error:
+                raise commit_failure(self._where, error, file=LOG_LAYOUT.file) from error
             self._sweeps = sweeps
             return
 
     def _grow(self) -> None:
-        # The loop reads in transactions that end within one step, so none is open here.
+        # The loop reads in transactions that end within one step, so none is open here but the scrub's.
+        self.inspections.close()
         grow_map(self.env)
 
     # -- startup
@@ -361,12 +394,12 @@ class JournaledEnv:
             journal = Journal(self._files, stamp=left.stamp, epoch=left.epoch + 1, segment_bytes=segment_bytes)
             while True:
                 try:
-                    with self.env.begin(write=True) as txn:
+                    with InventoryWriter.transaction(self.env, LOG_LAYOUT) as txn:
                         self._epoch = left.apply(txn)
                     return journal
                 except lmdb.MapFullError:
                     self._grow()
-        except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError):
+        except DAMAGE_ERRORS:
             raise  # corruption, not a write failure
         except (lmdb.Error, OSError) as error:  # nothing is lost: the journal still has it
             raise StartRefused(f"{write_failure(self._where, error)}") from error

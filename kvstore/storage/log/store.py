@@ -13,7 +13,8 @@ import asyncio
 import struct
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -27,20 +28,25 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import LOG, DataDirectory
-from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.inspection import Inspections
+from kvstore.storage.inventory.audit import compare
+from kvstore.storage.inventory.blocks import END, LOG_LAYOUT
+from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment, sizes, write_failure
 from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.log.journal_files import FolderFiles
 from kvstore.storage.log.journaled_env import JournaledEnv, Writers, WriterThreads
-from kvstore.storage.log.writes import GroupWrite, garbage_of, group_numbers, is_destroyed, iterate_entries
+from kvstore.storage.log.writes import GroupWrite, entry_bounds, garbage_of, group_numbers, is_destroyed
 from kvstore.storage.pace import Pace, Pacer
 from kvstore.storage.protocol import Done, LogWrite, NodeIdentity, OnFatal, ReplicaIdentity, nobody_waits
 from kvstore.storage.writer import OnCommit
 from raft.types import Entry
 
 _NODE_KEY = log_key(NODE, LogKind.NODE_IDENTITY)
+_FILE = LOG_LAYOUT.file
 
 
 class EnvLogStore(ABC):
@@ -59,6 +65,7 @@ class EnvLogStore(ABC):
         cache_bytes_max: int,
         segment_bytes: int,
         store_bytes: int,
+        shared: bool = False,
     ) -> None:
         """Raises StartRefused, DirectoryLost."""
         self._where = where
@@ -75,30 +82,37 @@ class EnvLogStore(ABC):
             pacer=pacer,
             segment_bytes=segment_bytes,
             store_bytes=store_bytes,
+            shared=shared,
         )
         try:
             self._identities = self._load_identities()
         except BaseException as error:
             self.journaled.close()
-            if isinstance(error, lmdb.Error):
-                raise load_failure(where, error) from error
+            if isinstance(error, lmdb.Error | DamagedRecord):
+                raise load_failure(where, error, file=_FILE) from error
             raise
 
     @property
     def _env(self) -> lmdb.Environment:
         return self.journaled.env  # replaced by defragmentation
 
+    @property
+    def inspections(self) -> Inspections:
+        return self.journaled.inspections
+
+    @property
+    def is_writing(self) -> bool:
+        return self.journaled.is_storing
+
     # -- the node
 
     def node_identity(self) -> NodeIdentity | None:
-        with self._env.begin() as txn:
-            raw = txn.get(_NODE_KEY)
-        if raw is None:
-            return None
         try:
-            return records.decode_struct(_NODE_KEY, raw, NodeIdentity)
+            with self.journaled.begin() as txn:
+                raw = txn.get(_NODE_KEY)
+            return None if raw is None else records.decode_struct(_NODE_KEY, raw, NodeIdentity)
         except DamagedRecord as error:
-            raise DirectoryLost(f"{self._where}: the node's identity is damaged") from error
+            raise DirectoryLost(f"{self._where}: the node's identity is damaged", file=_FILE) from error
 
     def set_node_identity(self, identity: NodeIdentity) -> None:
         self.journaled.put_now(_NODE_KEY, records.encode_struct(_NODE_KEY, identity))
@@ -109,14 +123,14 @@ class EnvLogStore(ABC):
     # -- opening a group
 
     def open_group(self, group: int, *, verify_from: int) -> GroupLogView:
-        """See `protocol.LogStore.open_group`. Raises DirectoryLost when the hard state or the start is damaged."""
+        """See `protocol.LogStore.open_group`. Raises FileDamaged, or DirectoryLost for a lost hard state or start."""
         assert group != NODE
         view = self._views.get(group)
         if view is not None:
             return view
         view = GroupLogView(group, self)
         view.identity = self._identities.get(group, view.identity)
-        with self._env.begin(buffers=True) as txn:
+        with self.journaled.begin() as txn:
             start, start_term = self._load_fixed(txn, view)
             if is_destroyed(start, start_term):
                 view.load(start=0, start_term=0)  # the sweep that began at startup is still running
@@ -138,38 +152,46 @@ class EnvLogStore(ABC):
             self.journaled.submit((write,), nobody_waits)
         return view
 
-    def _load_fixed(self, txn: lmdb.Transaction[memoryview], view: GroupLogView) -> tuple[int, int]:
+    def _load_fixed(self, txn: Reader, view: GroupLogView) -> tuple[int, int]:
         """Load the hard state and return the log's (start index, start term)."""
         group = view.group
         try:
             key = log_key(group, LogKind.HARD_STATE)
             raw = txn.get(key)
             if raw is not None:
-                view.hard_state = records.decode_hard_state(key, bytes(raw))
+                view.hard_state = records.decode_hard_state(key, raw)
             key = log_key(group, LogKind.START)
             raw = txn.get(key)
-            start, term = records.decode_struct(key, bytes(raw), tuple[int, int]) if raw is not None else (0, 0)
+            start, term = records.decode_struct(key, raw, tuple[int, int]) if raw is not None else (0, 0)
         except DamagedRecord as error:
             raise DirectoryLost(
                 f"{self._where}: the hard state of group {group} is damaged and its vote is lost; the node must "
-                "join as a new node"
+                "join as a new node",
+                file=_FILE,
             ) from error
         return start, term
 
-    def _load_entries(self, txn: lmdb.Transaction[memoryview], view: GroupLogView, verify_from: int) -> int:
-        """Load entry positions up to the first bad record. Returns the last index found on disk."""
+    def _load_entries(self, txn: Reader, view: GroupLogView, verify_from: int) -> int:
+        """Load entry positions up to the first bad record. Returns the last index that is stored or listed.
+
+        A bad record below `verify_from` does not end the log, since the state has its effect. Reading it fails.
+        """
         found = view.last_index()
         valid = True
-        for key, raw in iterate_entries(txn, view.group, found + 1):
-            _, _, index = parse_log_key(key)
-            found = index
-            if not valid:
-                continue
-            valid = index == view.last_index() + 1 and len(raw) >= records.ENTRY_OVERHEAD_BYTES
-            valid = valid and (index < verify_from or records.is_sound(key, raw))
-            if valid:
+        bounds = entry_bounds(view.group, found + 1)
+        verified = log_key(view.group, LogKind.ENTRY, verify_from)
+        for key, raw, fault in compare(LOG_LAYOUT, txn.stored(*bounds), txn.listed(*bounds), END, verify_from=verified):
+            if not LOG_LAYOUT.is_replicated(key):
+                raise FileDamaged("one of its keys is damaged", file=_FILE)
+            _, _, found = parse_log_key(key)
+            valid = valid and found == view.last_index() + 1
+            if valid and fault is None and raw is not None and len(raw) >= records.ENTRY_OVERHEAD_BYTES:
                 term = int.from_bytes(raw[:8], "big")
-                view.load_entry(index=index, term=term, data_bytes=len(raw) - records.ENTRY_OVERHEAD_BYTES)
+                view.load_entry(index=found, term=term, data_bytes=len(raw) - records.ENTRY_OVERHEAD_BYTES)
+            elif valid and found < verify_from:
+                view.load_entry(index=found, term=0, data_bytes=0)
+            else:
+                valid = False
         return found
 
     def _drop_tail(self, view: GroupLogView, last_found: int, damaged_at: int) -> None:
@@ -220,9 +242,18 @@ class EnvLogStore(ABC):
 
     # -- EntryReader, loop thread
 
+    @contextmanager
+    def _reading(self) -> Iterator[Reader]:
+        try:
+            with self.journaled.begin() as txn:
+                yield txn
+        except DamagedRecord as error:
+            error.file = _FILE
+            raise
+
     def read_term(self, group: int, index: int) -> int:
         key = log_key(group, LogKind.ENTRY, index)
-        with self._env.begin(buffers=True) as txn:
+        with self._reading() as txn:
             raw = txn.get(key)
             if raw is None:
                 raise DamagedRecord(f"group {group}: entry {index} is missing from the log")
@@ -231,35 +262,32 @@ class EnvLogStore(ABC):
     def read_entries(self, group: int, *, low: int, high: int, bytes_max: int) -> list[Entry]:
         found: list[Entry] = []
         size = 0
-        with self._env.begin(buffers=True) as txn:
-            for key, raw in iterate_entries(txn, group, low):
-                index = low + len(found)
-                if index == high:
+        with self._reading() as txn:
+            for index, (key, raw) in enumerate(txn.pairs(*entry_bounds(group, low, high)), low):
+                if parse_log_key(key)[2] != index:
                     break
-                stored = bytes(key)
-                if parse_log_key(stored)[2] != index:
-                    break
-                entry = records.decode_entry(stored, raw, index)
+                entry = records.decode_entry(key, raw, index)
                 found.append(entry)
                 size += len(entry.data)
                 if size >= bytes_max:
                     return found
-        if low + len(found) < high:
-            raise DamagedRecord(f"group {group}: entry {low + len(found)} is missing from the log")
+            if low + len(found) < high:
+                raise DamagedRecord(f"group {group}: entry {low + len(found)} is missing from the log")
         return found
 
     # -- startup, loop thread
 
     def _load_identities(self) -> dict[int, ReplicaIdentity]:
         found: dict[int, ReplicaIdentity] = {}
-        with self._env.begin() as txn:
+        with self.journaled.begin() as txn:
             for group in group_numbers(txn):
                 key = log_key(group, LogKind.REPLICA_IDENTITY)
-                raw = txn.get(key)
                 try:
+                    raw = txn.get(key)
                     found[group] = records.decode_identity(key, raw) if raw is not None else ReplicaIdentity(0)
                 except DamagedRecord as error:
-                    raise DirectoryLost(f"{self._where}: the replica identity of group {group} is damaged") from error
+                    text = f"{self._where}: the replica identity of group {group} is damaged"
+                    raise DirectoryLost(text, file=_FILE) from error
         return found
 
 
@@ -277,6 +305,7 @@ class LmdbLogStore(EnvLogStore):
         segment_bytes: int = SEGMENT_BYTES,
         store_bytes: int = JOURNAL_STORE_BYTES,
         on_commit: OnCommit | None = None,
+        shared: bool = False,
     ) -> None:
         """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
         self._path = Path(path)
@@ -291,15 +320,15 @@ class LmdbLogStore(EnvLogStore):
             cache_bytes_max=cache_bytes_max,
             segment_bytes=segment_bytes,
             store_bytes=store_bytes,
+            shared=shared,
         )
-
         self._directory: DataDirectory | None = None
 
     @classmethod
     def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbLogStore:
         """Open the directory's log and mark it as in use in FORMAT. Raises StartRefused, DirectoryLost."""
         directory.begins(LOG)
-        store = cls(directory.log_path, loop=loop, **options)
+        store = cls(directory.log_path, loop=loop, shared=directory.is_shared, **options)
         store._directory = directory
         return store
 
@@ -324,6 +353,6 @@ class LmdbLogStore(EnvLogStore):
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the LMDB file without its free pages and compacted entries; see `DefragJob.result`."""
-        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        job = DefragJob(self._path, LOG_LAYOUT, only_if_wasteful=only_if_wasteful)
         await self.journaled.queue_defrag(job)
         return await job.result()

@@ -10,19 +10,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from typing import TypeVar
 
-import lmdb
 import msgspec
 
 from kvstore.storage import records
+from kvstore.storage.inventory.blocks import END
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import NODE, LogKind, entry_keys, log_key, parse_log_key
 from kvstore.storage.protocol import ReplicaIdentity
 
 STEP_PUTS = 16  # puts between pacer checkpoints
-
-_View = TypeVar("_View", bytes, memoryview)
 
 
 class Sweep(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -63,7 +61,7 @@ class GroupWrite(msgspec.Struct, gc=False):
 
 
 def apply_all(
-    txn: lmdb.Transaction[bytes],
+    txn: Writer,
     writes: Iterable[GroupWrite],
     sweeps: dict[int, Sweep],
     checkpoint: Callable[[], None],
@@ -105,9 +103,7 @@ def _merge_appends(group: int, writes: Iterable[GroupWrite]) -> Iterator[GroupWr
     yield GroupWrite(run, tuple(appended))
 
 
-def _apply(
-    txn: lmdb.Transaction[bytes], write: GroupWrite, sweeps: dict[int, Sweep], checkpoint: Callable[[], None]
-) -> None:
+def _apply(txn: Writer, write: GroupWrite, sweeps: dict[int, Sweep], checkpoint: Callable[[], None]) -> None:
     head = write.head
     group = head.group
     pending = sweeps.get(group)
@@ -123,11 +119,11 @@ def _apply(
     if head.destroy:
         txn.delete(log_key(group, LogKind.HARD_STATE))
         return
-    cursor = txn.cursor()
     pairs = zip(entry_keys(group, head.first, head.first + len(write.records)), write.records, strict=True)
-    for _ in range(0, len(write.records), STEP_PUTS):
-        cursor.putmulti(islice(pairs, STEP_PUTS))
-        checkpoint()
+    for number, (key, record) in enumerate(pairs, 1):
+        txn.put(key, record)
+        if not number % STEP_PUTS:
+            checkpoint()
     if head.hard_state is not None:
         key = log_key(group, LogKind.HARD_STATE)
         txn.put(key, records.encode_struct(key, head.hard_state))
@@ -141,27 +137,21 @@ def _must_finish(pending: Sweep, write: GroupWrite) -> bool:
     return head.start is not None and head.start[0] + 1 < pending.high
 
 
-def _delete_entries(
-    txn: lmdb.Transaction[bytes], group: int, low: int, high: int, checkpoint: Callable[[], None]
-) -> None:
+def _delete_entries(txn: Writer, group: int, low: int, high: int, checkpoint: Callable[[], None]) -> None:
     for number, key in enumerate(entry_keys(group, low, high), 1):
         txn.delete(key)
         if not number % STEP_PUTS:
             checkpoint()
 
 
-def _finish_sweep(
-    txn: lmdb.Transaction[bytes], group: int, sweeps: dict[int, Sweep], checkpoint: Callable[[], None]
-) -> None:
+def _finish_sweep(txn: Writer, group: int, sweeps: dict[int, Sweep], checkpoint: Callable[[], None]) -> None:
     sweep = sweeps.pop(group)
     _delete_entries(txn, group, sweep.low, sweep.high, checkpoint)
     if sweep.then_start:
         txn.delete(log_key(group, LogKind.START))
 
 
-def sweep_some(
-    txn: lmdb.Transaction[bytes], sweeps: dict[int, Sweep], count: int, checkpoint: Callable[[], None]
-) -> None:
+def sweep_some(txn: Writer, sweeps: dict[int, Sweep], count: int, checkpoint: Callable[[], None]) -> None:
     """Delete up to `count` garbage entries."""
     for group in list(sweeps):
         sweep = sweeps[group]
@@ -175,16 +165,9 @@ def sweep_some(
             return
 
 
-def iterate_entries(txn: lmdb.Transaction[_View], group: int, index: int) -> Iterator[tuple[bytes, _View]]:
-    """(key, record) of the group's entries from `index` on. The record is valid until the next step."""
-    cursor = txn.cursor()
-    if not cursor.set_range(log_key(group, LogKind.ENTRY, index)):
-        return
-    for key, raw in cursor.iternext():
-        found_group, kind, _ = parse_log_key(key)
-        if found_group != group or kind != LogKind.ENTRY:
-            return
-        yield bytes(key), raw
+def entry_bounds(group: int, low: int, high: int = (1 << 64) - 1) -> tuple[bytes, bytes]:
+    """The range of keys of the entries [low, high)."""
+    return log_key(group, LogKind.ENTRY, low), log_key(group, LogKind.ENTRY, high)
 
 
 def is_destroyed(start: int, term: int) -> bool:
@@ -192,33 +175,31 @@ def is_destroyed(start: int, term: int) -> bool:
     return start > 0 and term == 0
 
 
-def garbage_of(txn: lmdb.Transaction[_View], group: int) -> Sweep | None:
+def garbage_of(txn: Reader, group: int) -> Sweep | None:
     """Derive the group's unfinished sweep from its stored records.
 
-    A corrupt START yields None; opening the group reports the corruption.
+    A corrupt START yields None; opening the group reports the corruption. Raises DamagedRecord if it is missing.
     """
     key = log_key(group, LogKind.START)
     raw = txn.get(key)
     if raw is None or not records.is_sound(key, raw):
         return None
-    start, term = records.decode_struct(key, bytes(raw), tuple[int, int])
-    first = next((parse_log_key(key)[2] for key, _ in iterate_entries(txn, group, 0)), start + 1)
+    start, term = records.decode_struct(key, raw, tuple[int, int])
+    first = next((parse_log_key(key)[2] for key, _ in txn.listed(*entry_bounds(group, 0))), start + 1)
     if is_destroyed(start, term):
         return Sweep(first, start + 1, then_start=True)
     return Sweep(first, start + 1, then_start=False) if first <= start else None
 
 
-def group_numbers(txn: lmdb.Transaction[bytes]) -> Iterator[int]:
-    """Every group with anything stored."""
-    cursor = txn.cursor()
-    more = cursor.set_range(log_key(NODE + 1, LogKind(1)))
-    while more:
-        group, _, _ = parse_log_key(cursor.key())
+def group_numbers(txn: Reader) -> Iterator[int]:
+    """Every group with anything stored. Raises DamagedRecord."""
+    group = NODE
+    while (key := txn.first_key(log_key(group + 1, LogKind(1)), END)) is not None:
+        group, _, _ = parse_log_key(key)
         yield group
-        more = cursor.set_range(log_key(group + 1, LogKind(1)))
 
 
-def destroyed_groups(txn: lmdb.Transaction[bytes]) -> dict[int, Sweep]:
+def destroyed_groups(txn: Reader) -> dict[int, Sweep]:
     """The unfinished sweeps of destroyed groups, which resume without the group being opened."""
     sweeps = ((group, garbage_of(txn, group)) for group in group_numbers(txn))
     return {group: sweep for group, sweep in sweeps if sweep is not None and sweep.then_start}

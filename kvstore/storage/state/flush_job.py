@@ -22,14 +22,17 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 
-import lmdb
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KIB
 from kvstore.storage import records
+from kvstore.storage.errors import FileDamaged
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import DATA, RUN, run_key, session_prefix
 from kvstore.storage.planes import HISTORY, HISTORY_END, BlockRange, block_ranges, in_ranges, without_plane
 from kvstore.storage.protocol import BlindPut, Record, ShardChange, ShardImage
@@ -87,7 +90,7 @@ class FlushJob:
                 put_image(txn, group, image)
                 _write_sessions(txn, group, change.sessions, checkpoint)
 
-    def _write_changes(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None], *, by_run: bool) -> None:
+    def _write_changes(self, txn: Writer, checkpoint: Callable[[], None], *, by_run: bool) -> None:
         self._write_blocks(txn, checkpoint)
         if by_run:
             self._write_run(txn, checkpoint)
@@ -96,7 +99,7 @@ class FlushJob:
             _put_all(txn, some)
             checkpoint()
 
-    def _write_blocks(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None]) -> None:
+    def _write_blocks(self, txn: Writer, checkpoint: Callable[[], None]) -> None:
         needed = block_ranges(chain.from_iterable(self.history))
         for keys in self.table.ordered_chunks(STEP_KEYS * 8, HISTORY, HISTORY_END):
             for key in keys:
@@ -106,7 +109,7 @@ class FlushJob:
                     txn.put(stored, records.encode_data(stored, block))
                 checkpoint()
 
-    def _changed(self, txn: lmdb.Transaction[bytes]) -> Iterator[list[Stored]]:
+    def _changed(self, txn: Writer) -> Iterator[list[Stored]]:
         """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""
         data, grown = self.table.data, self._grown
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
@@ -120,11 +123,13 @@ class FlushJob:
                 while key >= end:
                     start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
                 stored = DATA + key
-                old = txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
                 try:
+                    old = txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
                     raw = self._settled(key, stored, old)
+                except FileDamaged:
+                    raise
                 except DamagedRecord:
-                    self.damaged.append(without_plane(key))
+                    self._replace_damaged(txn, key, stored)
                     continue
                 if key >= start:
                     grown[group] += records.data_bytes(key, raw) - records.data_bytes(key, old)
@@ -141,7 +146,22 @@ class FlushJob:
             record = self.table.data[key] = record.on(None if old is None else records.decode_data(stored, old))
         return None if record is None else records.encode_data(stored, record)
 
-    def _write_run(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None]) -> None:
+    def _replace_damaged(self, txn: Writer, key: bytes, stored: bytes) -> None:
+        """Write a change whose previous record is damaged. That record must go: a later repair of the file could find
+        it intact, and it would then hide the change.
+
+        A blind put lacks its version without it, so the value is stored as a damaged record.
+        """
+        self.damaged.append(without_plane(key))
+        held = self.table.data[key]
+        if type(held) is BlindPut:
+            raw = records.encode_data(stored, held.on(None))
+            long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
+            txn.mark_damaged(locate(stored))
+        else:
+            _put_all(txn, [(stored, self._settled(key, stored, None))])
+
+    def _write_run(self, txn: Writer, checkpoint: Callable[[], None]) -> None:
         part: list[Stored] = []
         number = size = 0
         for some in self._changed(txn):
@@ -165,13 +185,13 @@ def _grown_by(image: ShardImage, grown: int) -> ShardImage:
     return msgspec.structs.replace(image, data_bytes=image.data_bytes + grown)
 
 
-def _put_part(txn: lmdb.Transaction[bytes], number: int, part: list[Stored]) -> None:
+def _put_part(txn: Writer, number: int, part: list[Stored]) -> None:
     key = run_key(number)
     txn.put(key, records.seal(key, _encode(part)))
 
 
-def has_run(txn: lmdb.Transaction[bytes]) -> bool:
-    return _first_part(txn) is not None
+def has_run(txn: Reader) -> bool:
+    return txn.first_key(RUN, prefix_end(RUN)) is not None
 
 
 def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
@@ -182,10 +202,10 @@ def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
             more = _settle_some(txn, at_once, work.pacer.checkpoint)
 
 
-def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[[], None]) -> bool:
+def _settle_some(txn: Writer, count: int, checkpoint: Callable[[], None]) -> bool:
     """Settle about `count` keys and return whether more remain."""
     while count > 0:
-        found = _first_part(txn)
+        found = next(txn.pairs(RUN, prefix_end(RUN)), None)
         if found is None:
             return False
         key, sealed = found
@@ -201,16 +221,7 @@ def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[
     return has_run(txn)
 
 
-def _first_part(txn: lmdb.Transaction[bytes]) -> tuple[bytes, bytes] | None:
-    cursor = txn.cursor()
-    if not cursor.set_range(RUN):
-        return None
-    for key, sealed in islice(cursor.iternext(), 1):
-        return (key, sealed) if key.startswith(RUN) else None
-    return None
-
-
-def _put_all(txn: lmdb.Transaction[bytes], changes: Sequence[Stored]) -> None:
+def _put_all(txn: Writer, changes: Sequence[Stored]) -> None:
     put = txn.put
     for stored, raw in changes:
         if raw is None:
@@ -222,7 +233,7 @@ def _put_all(txn: lmdb.Transaction[bytes], changes: Sequence[Stored]) -> None:
 
 
 def _write_sessions(
-    txn: lmdb.Transaction[bytes], group: int, sessions: Mapping[bytes, bytes | None], checkpoint: Callable[[], None]
+    txn: Writer, group: int, sessions: Mapping[bytes, bytes | None], checkpoint: Callable[[], None]
 ) -> None:
     prefix = session_prefix(group)
     for number, (session, answers) in enumerate(sessions.items()):

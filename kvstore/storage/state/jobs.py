@@ -17,6 +17,8 @@ import lmdb
 
 from kvstore.base.limits import KIB
 from kvstore.storage import records
+from kvstore.storage.inventory.blocks import STATE_LAYOUT
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import ShardImage
@@ -37,9 +39,9 @@ class StateWork:
         self.committed_id = 0  # id of the last committed transaction
 
     @contextmanager
-    def transaction(self, *, paced: bool) -> Iterator[lmdb.Transaction[bytes]]:
+    def transaction(self, *, paced: bool) -> Iterator[Writer]:
         """A durable transaction. If `paced`, its body must call `pacer.checkpoint`; the commit is never paced."""
-        with self._env.begin(write=True) as txn:
+        with Writer.transaction(self._env, STATE_LAYOUT) as txn:
             if paced:
                 self.pacer.start()
             try:
@@ -67,12 +69,12 @@ class StateJob(Protocol):
     def run(self, work: StateWork) -> None: ...
 
 
-def put_image(txn: lmdb.Transaction[bytes], group: int, image: ShardImage) -> None:
+def put_image(txn: Writer, group: int, image: ShardImage) -> None:
     key = image_key(group)
     txn.put(key, records.encode_struct(key, image))
 
 
-def drop_shard(txn: lmdb.Transaction[bytes], group: int, checkpoint: Callable[[], None]) -> None:
+def drop_shard(txn: Writer, group: int, checkpoint: Callable[[], None]) -> None:
     txn.delete(image_key(group))
     long_keys.delete_range(txn, session_prefix(group), session_end(group), sys.maxsize, checkpoint)
 
@@ -129,6 +131,18 @@ class DestroyJob:
         InstallBegin(self.group, self.start, self.end).run(work)
         with work.transaction(paced=False) as txn:
             txn.delete(incomplete_key(self.group))
+
+
+@dataclass(frozen=True, slots=True)
+class ListJob:
+    """Extends the inventory over records of an earlier release, once the scrub has checked their pages."""
+
+    end: bytes
+
+    def run(self, work: StateWork) -> None:
+        with work.transaction(paced=True) as txn:
+            if txn.listed_to < self.end:
+                txn.list_stored(txn.listed_to, self.end, work.pacer.checkpoint)
 
 
 @dataclass(frozen=True, slots=True)

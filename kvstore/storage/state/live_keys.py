@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from itertools import islice
+from itertools import chain, islice
 
-import lmdb
-
+from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import DATA
 from kvstore.storage.state.long_keys import HEAD_BYTES, iterate
 from kvstore.storage.state.tables import Tables
 
-STEP_KEYS = 64  # fetched from LMDB at once; some may be past the range
 
-
-def live_keys(
-    txn: lmdb.Transaction[bytes], tables: Tables, start: bytes, end: bytes, limit: int
-) -> tuple[set[bytes], bytes | None]:
+def live_keys(txn: Reader, tables: Tables, start: bytes, end: bytes, limit: int) -> tuple[set[bytes], bytes | None]:
     """Implement `StateStore.live_keys`. The result ends where the first layer reaches the limit."""
     flushed = [key[1:] for key in _flushed_keys(txn, DATA + start, DATA + end, limit)]
     last = flushed[-1] if len(flushed) == limit else None
@@ -33,17 +27,10 @@ def live_keys(
     return live, last
 
 
-def _flushed_keys(txn: lmdb.Transaction[bytes], low: bytes, high: bytes, limit: int) -> list[bytes]:
-    """The first stored keys of [low, high). They come straight from the cursor, unless long keys are involved."""
+def _flushed_keys(txn: Reader, low: bytes, high: bytes, limit: int) -> list[bytes]:
+    """The first stored keys of [low, high). They are LMDB's own, unless long keys are involved."""
     if len(low) <= HEAD_BYTES and len(high) <= HEAD_BYTES:
-        cursor = txn.cursor()
-        following = cursor.iternext(keys=True, values=False) if cursor.set_range(low) else iter(())
-        keys: list[bytes] = []
-        while some := list(islice(following, min(len(keys) + 4, STEP_KEYS, limit - len(keys)))):
-            keys += some
-            if some[-1] >= high:
-                del keys[bisect_left(keys, high) :]
-                break
+        keys = list(chain.from_iterable(txn.keys(low, high, limit)))
         if max(map(len, keys), default=0) <= HEAD_BYTES:
             return keys
     return [key for key, _ in islice(iterate(txn, low, high, values=False), limit)]

@@ -14,22 +14,27 @@ Invariant: in every committed state, a link exists exactly if its node is not em
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
-from itertools import repeat
-
-import lmdb
+from itertools import chain, repeat
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
+from kvstore.storage.errors import FileDamaged
+from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import DATA, LONG
 from kvstore.storage.planes import without_plane
 
 HEAD_BYTES = 510
+_NODE_BYTES = 34
 _CHECKPOINT_KEYS = 32
 
 assert len(DATA) + 1 + KEYSPACE_PREFIX_BYTES + KEY_BYTES_MAX < HEAD_BYTES  # shard bounds in a plane are never divided
+assert HEAD_BYTES == BOUND_BYTES_MAX  # which is how the inventory recognizes a link
 
 
 def _link(key: bytes) -> bytes:
@@ -47,88 +52,91 @@ def locate(key: bytes) -> bytes:
     return key
 
 
-def put(txn: lmdb.Transaction[bytes], key: bytes, raw: bytes) -> None:
+def put(txn: Writer, key: bytes, raw: bytes) -> None:
     while len(key) > HEAD_BYTES:
-        if txn.get(link := _link(key)) is None:  # rewriting it would dirty a page
+        if not _is_intact(txn, link := _link(key)):  # rewriting it would dirty a page
             txn.put(link, b"")
         key = _node(key) + key[HEAD_BYTES:]
     txn.put(key, raw)
 
 
-def delete(txn: lmdb.Transaction[bytes], key: bytes) -> None:
+def _is_intact(txn: Writer, link: bytes) -> bool:
+    try:
+        return txn.get(link) is not None
+    except FileDamaged:
+        raise
+    except DamagedRecord:
+        return False
+
+
+def delete(txn: Writer, key: bytes) -> None:
     if len(key) <= HEAD_BYTES:
         txn.delete(key)
         return
     node = _node(key)
     delete(txn, node + key[HEAD_BYTES:])
-    if not has_prefix(txn, node):
+    if not txn.some_keys(node, prefix_end(node), 1):
         txn.delete(_link(key))
 
 
-def has_prefix(txn: lmdb.Transaction[bytes], prefix: bytes) -> bool:
-    """Whether any key starts with `prefix`, which has at most HEAD_BYTES."""
-    cursor = txn.cursor()
-    return cursor.set_range(prefix) and cursor.key().startswith(prefix)
+def delete_range(txn: Writer, low: bytes, high: bytes, budget: int, checkpoint: Callable[[], None]) -> int:
+    """Delete about `budget` LMDB keys of [low, high) and return the unused budget. If it is 0, keys may remain.
 
-
-def delete_range(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, budget: int, checkpoint: Callable[[], None]
-) -> int:
-    """Delete about `budget` LMDB keys of [low, high) and return the unused budget. If it is 0, keys may remain."""
+    Damaged records are deleted like any other, and missing ones leave the inventory.
+    """
     assert len(low) <= HEAD_BYTES and len(high) <= HEAD_BYTES
-    cursor = txn.cursor()
-    if not cursor.set_range(low):
-        return budget
-    while budget > 0 and (key := cursor.key()) and key < high:  # the key is empty past the end
-        if len(key) > HEAD_BYTES:
-            node = _node(key)
-            budget = delete_range(txn, node, prefix_end(node), budget, checkpoint)
-            if has_prefix(txn, node):
-                return 0
-            cursor.set_range(key)
-        cursor.delete()
-        budget -= 1
-        if budget % _CHECKPOINT_KEYS == 0:
-            checkpoint()
+    while budget > 0 and (keys := txn.some_keys(low, high, min(budget, _CHECKPOINT_KEYS))):
+        for key in keys:
+            if len(key) > HEAD_BYTES:
+                node = _node(key)
+                budget = delete_range(txn, node, prefix_end(node), budget, checkpoint)
+                if txn.some_keys(node, prefix_end(node), 1):
+                    return 0
+            txn.delete(key)
+            budget -= 1
+        low = keys[-1] + b"\0" if len(keys[-1]) <= HEAD_BYTES else prefix_end(keys[-1])
+        checkpoint()
     return max(budget, 0)
 
 
-def seek(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool, values: bool = True
-) -> Iterator[tuple[bytes, bytes]]:
-    """LMDB's own pairs, links included, from one end of [low, high). Does not stop at the other end."""
-    cursor = txn.cursor()
-    if not values:
-        assert not reverse
-        return zip(cursor.iternext(keys=True, values=False), repeat(b"")) if cursor.set_range(low) else iter(())
-    if not reverse:
-        return cursor.iternext() if cursor.set_range(low) else iter(())
-    positioned = cursor.prev() if cursor.set_range(high) else cursor.last()
-    return cursor.iterprev() if positioned else iter(())
+def heads_of(keys: Iterable[bytes], links: Callable[[], Iterable[bytes]]) -> dict[bytes, bytes]:
+    """For keys in nodes, the first link on their path, which tells their shard. `links` lists all links.
+
+    A key that no link leads to is left out.
+    """
+    heads = {key: key for key in keys}
+    while wanted := {head[:_NODE_BYTES] for head in heads.values() if head.startswith(LONG)}:
+        found = {node: link for link in links() if (node := _node(link)) in wanted}
+        above = {key: found.get(head[:_NODE_BYTES]) if head.startswith(LONG) else head for key, head in heads.items()}
+        heads = {key: head for key, head in above.items() if head is not None}
+    return heads
 
 
 def iterate(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, *, reverse: bool = False, values: bool = True
+    txn: Reader, low: bytes, high: bytes, *, reverse: bool = False, values: bool = True
 ) -> Iterator[tuple[bytes, bytes]]:
     """The pairs of [low, high), with undivided keys. Without `values`, records are empty. Raises DamagedRecord."""
+    assert values or not reverse
     return _walk(txn, low, high, reverse, values, b"", 0)
 
 
 def _walk(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool, values: bool, prefix: bytes, node_bytes: int
+    txn: Reader, low: bytes, high: bytes, reverse: bool, values: bool, prefix: bytes, node_bytes: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate within one node. The first `node_bytes` of its keys stand for `prefix`."""
     first = low if len(low) <= HEAD_BYTES else _link(low)
     end = high if len(high) <= HEAD_BYTES else prefix_end(_link(high))
-    for key, raw in seek(txn, first, end, reverse, values):
-        if (key < first) if reverse else (key >= end):
-            return
+    if values:
+        pairs: Iterator[tuple[bytes, bytes]] = txn.pairs(first, end, reverse=reverse)
+    else:
+        pairs = zip(chain.from_iterable(txn.keys(first, end, sys.maxsize)), repeat(b""))
+    for key, raw in pairs:
         if len(key) <= HEAD_BYTES:
             yield (prefix + key[node_bytes:] if node_bytes else key), raw
             continue
         head, node = key[:HEAD_BYTES], _node(key)
         path = prefix + head[node_bytes:]
-        if not has_prefix(txn, node):
+        if txn.first_key(node, prefix_end(node)) is None:
             raise DamagedRecord(f"the keys that start with {path!r} are lost", data_key=without_plane(path[1:]))
         inner_low = node + low[HEAD_BYTES:] if low.startswith(head) else node
         inner_high = node + high[HEAD_BYTES:] if high.startswith(head) else prefix_end(node)

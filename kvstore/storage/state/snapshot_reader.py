@@ -1,7 +1,7 @@
 """Reads a shard from one LMDB transaction, in chunks that can be read repeatedly until `close`.
 
 Invariant: the header and the chunks come from the same committed state.
-Invariant: a corrupt record raises DamagedRecord and is never sent.
+Invariant: a corrupt, missing or stale record raises DamagedRecord, so a snapshot that ends is complete.
 
 Methods may run on any thread, one at a time. The loop may call `close` between them to grow the map.
 """
@@ -12,12 +12,10 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import lmdb
-
-from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.storage import records
 from kvstore.storage.errors import SnapshotLost
+from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, SnapshotHeader
 from kvstore.storage.state.chunks import RECORDS_MAX, Cut, encode_chunk, stored_ranges
@@ -35,7 +33,7 @@ class LmdbSnapshot:
 
     def __init__(
         self,
-        txn: lmdb.Transaction[bytes],
+        txn: Reader,
         header: SnapshotHeader,
         *,
         sessions: bool,
@@ -57,10 +55,7 @@ class LmdbSnapshot:
         with self._lock:
             if self._closed:
                 raise SnapshotLost(f"the snapshot of shard {self.header.group} is closed")
-            try:
-                yield
-            except lmdb.Error as error:
-                raise DamagedRecord(f"the data of shard {self.header.group} can't be read: {error}") from error
+            yield
 
     def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         low, high, complete = DATA + start, DATA + end, False
@@ -102,5 +97,5 @@ class LmdbSnapshot:
         with self._lock:
             if not self._closed:
                 self._closed = True
-                self._txn.abort()
+                self._txn.close()
                 self._on_close(self)

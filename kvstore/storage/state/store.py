@@ -28,10 +28,14 @@ from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
+from kvstore.storage.inspection import Inspections
+from kvstore.storage.inventory.blocks import STATE_LAYOUT
+from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import open_inventory
 from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, session_end, session_prefix, shard_of
-from kvstore.storage.lmdb_env import grow_map, load_failure, open_environment, sizes, write_failure
+from kvstore.storage.lmdb_env import commit_failure, grow_map, load_failure, open_environment, sizes
 from kvstore.storage.pace import FreePacer, Pace, Pacer
-from kvstore.storage.planes import HISTORY
+from kvstore.storage.planes import HISTORY, HISTORY_END, without_plane
 from kvstore.storage.protocol import (
     ABSENT,
     BlindPut,
@@ -56,11 +60,12 @@ from kvstore.storage.state.jobs import (
     InstallBegin,
     InstallChunk,
     InstallFinish,
+    ListJob,
     StateJob,
     StateWork,
 )
 from kvstore.storage.state.live_keys import live_keys
-from kvstore.storage.state.long_keys import HEAD_BYTES, has_prefix, locate
+from kvstore.storage.state.long_keys import HEAD_BYTES, locate
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
 from kvstore.storage.state.record_cache import RecordCache
@@ -91,8 +96,9 @@ class EnvStateStore(ABC):
         pacer: Pace,
         make_writer: MakeWriter,
         settled_at_once: int = SETTLED_AT_ONCE,
+        shared: bool = False,
     ) -> None:
-        """Raises StartRefused, DirectoryLost."""
+        """Raises StartRefused, DirectoryLost. For `shared`, see `open_inventory`."""
         self._env = env
         self._where = where
         self._tables = Tables(self._find)
@@ -103,15 +109,18 @@ class EnvStateStore(ABC):
         self._installs: dict[int, InstallProgress] = {}
         self._settled_at_once = settled_at_once
         try:
+            open_inventory(env, STATE_LAYOUT, shared=shared, list_all=False)
             self._end_flush()
             self._images, self._incomplete = self._load()
+            self._txn = self._begin()
         except (lmdb.Error, DamagedRecord) as error:
             self._env.close()
-            raise load_failure(where, error) from error
-        self._txn = self._env.begin()
-        self._visible_txn_id = self._txn.id()  # the last transaction whose effects the loop knows of
+            raise load_failure(where, error, file=STATE_LAYOUT.file) from error
+        self.inspections = Inspections(self._begin, where if isinstance(where, Path) else None)
+        self._visible_txn_id = self._txn.txn.id()  # the last transaction whose effects the loop knows of
         self._blocks = BlockCollector(has_blocks=self._has_blocks())
         self._pacer = pacer
+        self._unfinished = 0  # jobs
         self._work = StateWork(self._env, pacer)
         self._writer = make_writer(self._commit)
 
@@ -123,17 +132,24 @@ class EnvStateStore(ABC):
             except lmdb.MapFullError:
                 grow_map(self._env)
 
+    def _begin(self) -> Reader:
+        """Raises FileDamaged."""
+        return Reader.begin(self._env, STATE_LAYOUT)
+
     def _has_run(self) -> bool:
-        with self._env.begin() as txn:
+        with self._begin() as txn:
             return has_run(txn)
 
     def _has_blocks(self) -> bool:
-        return has_prefix(self._txn, DATA + HISTORY)
+        try:
+            return self._txn.first_key(DATA + HISTORY, DATA + HISTORY_END) is not None
+        except DamagedRecord:  # the shard's readers and the scrub report it
+            return True
 
     def _load(self) -> tuple[dict[int, ShardImage], dict[int, tuple[bytes, bytes]]]:
         images: dict[int, ShardImage] = {}
         incomplete: dict[int, tuple[bytes, bytes]] = {}
-        with self._env.begin() as txn:
+        with self._begin() as txn:
             for key, raw in _iterate(txn, IMAGE, prefix_end(IMAGE)):
                 images[shard_of(key)] = records.decode_image(key, raw)
             for key, raw in _iterate(txn, INCOMPLETE, prefix_end(INCOMPLETE)):
@@ -160,8 +176,9 @@ class EnvStateStore(ABC):
         stored = DATA + key
         try:
             raw = self._txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
-        except lmdb.Error as error:
-            raise DamagedRecord(f"the data record {key!r} can't be read: {error}") from error
+        except DamagedRecord as error:
+            error.data_key = without_plane(key)  # a long key's place does not tell it
+            raise
         return None if raw is None else records.decode_data(stored, raw)
 
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
@@ -263,10 +280,7 @@ class EnvStateStore(ABC):
         held = ABSENT if frozen is None else frozen.data.get(key, ABSENT)
         if held is not ABSENT:
             return held is not None
-        try:
-            return self._txn.cursor().set_key(locate(DATA + key))  # unlike `get`, it does not copy the value
-        except lmdb.Error as error:
-            raise DamagedRecord(f"the data record {key!r} can't be read: {error}") from error
+        return self._txn.has(locate(DATA + key))
 
     def scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
@@ -283,10 +297,7 @@ class EnvStateStore(ABC):
 
     def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
         """Raises DamagedRecord."""
-        try:
-            return live_keys(self._txn, self._tables, start, end, limit)
-        except lmdb.Error as error:
-            raise DamagedRecord(f"the range from {start!r} to {end!r} can't be read: {error}") from error
+        return live_keys(self._txn, self._tables, start, end, limit)
 
     def count(self, start: bytes, end: bytes, *, limit: int) -> KeyCount:
         """Raises DamagedRecord."""
@@ -299,12 +310,9 @@ class EnvStateStore(ABC):
     def _scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool, patient: bool
     ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
-        try:
-            return self._tables.scan(
-                self._window, start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=patient
-            )
-        except lmdb.Error as error:
-            raise DamagedRecord(f"the range from {start!r} to {end!r} can't be read: {error}") from error
+        return self._tables.scan(
+            self._window, start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=patient
+        )
 
     def _window(
         self, start: bytes, end: bytes, count: int, bytes_max: int, reverse: bool
@@ -403,10 +411,10 @@ class EnvStateStore(ABC):
         image = self._images.get(group)
         if image is None:
             return None
-        txn = self._env.begin()
-        if self._tables.frozen_queued and txn.id() != self._visible_txn_id:
+        txn = self._begin()
+        if self._tables.frozen_queued and txn.txn.id() != self._visible_txn_id:
             # The thread has committed some or all of a flush, but the loop still has the older images.
-            txn.abort()
+            txn.close()
             return None
         header = SnapshotHeader(group, image, start, end)
         snapshot = LmdbSnapshot(txn, header, sessions=sessions, on_close=self._snapshots.discard)
@@ -414,7 +422,7 @@ class EnvStateStore(ABC):
         return snapshot
 
     def open_view(self, header: SnapshotHeader, ranges: Sequence[tuple[bytes, bytes]] = ()) -> LayeredView:
-        flushed = LmdbSnapshot(self._env.begin(), header, sessions=False, on_close=self._snapshots.discard)
+        flushed = LmdbSnapshot(self._begin(), header, sessions=False, on_close=self._snapshots.discard)
         self._snapshots.add(flushed)
         tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
         return LayeredView(flushed, tables, self.free, ranges)
@@ -488,6 +496,20 @@ class EnvStateStore(ABC):
     def incomplete(self) -> Mapping[int, tuple[bytes, bytes]]:
         return MappingProxyType(self._incomplete)
 
+    # -- the scrub
+
+    @property
+    def listed_to(self) -> bytes:
+        """The stored key from which on the inventory lists nothing yet; END if it is complete."""
+        return self._txn.listed_to
+
+    def extend_inventory(self, end: bytes, done: Done) -> None:
+        self._submit(ListJob(end), nobody_waits, done)
+
+    @property
+    def is_writing(self) -> bool:
+        return self._unfinished > 0
+
     @abstractmethod
     def sizes(self) -> Mapping[str, int]: ...
 
@@ -505,12 +527,14 @@ class EnvStateStore(ABC):
         committed_id: list[int] = []  # set by the thread before it notifies the loop
 
         def finish() -> None:
-            self._txn.abort()
-            self._txn = self._env.begin()
+            previous, self._txn = self._txn, self._begin()
+            previous.close()
+            self._unfinished -= 1
             self._visible_txn_id = committed_id[0]
             on_visible()
             done()
 
+        self._unfinished += 1
         self._writer.submit((job, committed_id), finish)
 
     def _commit(self, batch: Sequence[_Submitted]) -> None:
@@ -526,8 +550,8 @@ class EnvStateStore(ABC):
                 except lmdb.MapFullError:
                     # The transaction was rolled back, and jobs are safe to restart.
                     self._writer.on_loop(self._grow)
-                except lmdb.Error as error:
-                    raise write_failure(self._where, error) from error
+                except (lmdb.Error, DamagedRecord) as error:
+                    raise commit_failure(self._where, error, file=STATE_LAYOUT.file) from error
 
     def _grow(self) -> None:
         """On the loop: no reader may be open while the map moves. Snapshots can't be resumed after it."""
@@ -537,7 +561,7 @@ class EnvStateStore(ABC):
             grow_map(self._env)
         finally:  # without a transaction, reads would report intact records as damaged
             if not closing:
-                self._txn = self._env.begin()
+                self._txn = self._begin()
 
     def _switch(self, job: DefragJob) -> None:
         """On the loop: continue on the defragmented copy. Open snapshots are lost, as when the map grows."""
@@ -545,15 +569,16 @@ class EnvStateStore(ABC):
             return
         self._close_readers()
         self._env = job.replace(self._env)
-        self._txn = self._env.begin()
+        self._txn = self._begin()
         self._work = StateWork(self._env, self._pacer)
-        self._work.committed_id = self._txn.id()
+        self._work.committed_id = self._txn.txn.id()
         self._visible_txn_id = -1  # ids restart in the copy, so the old one could match by accident
 
     def _close_readers(self) -> None:
-        self._txn.abort()
+        self._txn.close()
         for snapshot in tuple(self._snapshots):
             snapshot.close()
+        self.inspections.close()
 
 
 class LmdbStateStore(EnvStateStore):
@@ -568,6 +593,7 @@ class LmdbStateStore(EnvStateStore):
         map_bytes: int = LMDB_MAP_BYTES,
         on_commit: OnCommit | None = None,
         settled_at_once: int = SETTLED_AT_ONCE,
+        shared: bool = False,
     ) -> None:
         """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
         self._path = Path(path)
@@ -579,6 +605,7 @@ class LmdbStateStore(EnvStateStore):
                 "kvstore-state", loop=loop, commit=commit, on_fatal=on_fatal, on_commit=on_commit
             ),
             settled_at_once=settled_at_once,
+            shared=shared,
         )
         self._directory: DataDirectory | None = None
 
@@ -586,7 +613,7 @@ class LmdbStateStore(EnvStateStore):
     def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbStateStore:
         """Open the directory's state and mark it as in use in FORMAT. Raises StartRefused, DirectoryLost."""
         directory.begins(STATE)
-        store = cls(directory.state_path, loop=loop, **options)
+        store = cls(directory.state_path, loop=loop, shared=directory.is_shared, **options)
         store._directory = directory
         return store
 
@@ -601,22 +628,19 @@ class LmdbStateStore(EnvStateStore):
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the file without its free pages; see `DefragJob.result`."""
-        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        job = DefragJob(self._path, STATE_LAYOUT, only_if_wasteful=only_if_wasteful)
         self._submit(job, nobody_waits, job.finish)
         return await job.result()
 
 
 def _iterate(
-    txn: lmdb.Transaction[bytes], start: bytes, end: bytes, *, count: int = sys.maxsize, bytes_max: int = sys.maxsize
+    txn: Reader, start: bytes, end: bytes, *, count: int = sys.maxsize, bytes_max: int = sys.maxsize
 ) -> list[tuple[bytes, bytes]]:
     """Stored pairs of [start, end), until one of the bounds is reached."""
-    cursor = txn.cursor()
     found: list[tuple[bytes, bytes]] = []
-    size = 0
-    if cursor.set_range(start):
-        for key, raw in cursor.iternext():
-            if key >= end or len(found) >= count or size >= bytes_max:
-                break
-            found.append((key, raw))
-            size += len(raw)
+    for key, raw in txn.pairs(start, end):
+        found.append((key, raw))
+        bytes_max -= len(raw)
+        if len(found) >= count or bytes_max <= 0:
+            break
     return found

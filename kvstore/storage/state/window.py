@@ -5,36 +5,34 @@ from __future__ import annotations
 from itertools import islice
 from operator import itemgetter
 
-import lmdb
-
+from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.state.chunks import Pair
-from kvstore.storage.state.long_keys import HEAD_BYTES, iterate, seek
+from kvstore.storage.state.long_keys import HEAD_BYTES, iterate
 
-WINDOW_STEP = 16  # records fetched from LMDB per step; some may be past the requested range
-_RECORD = itemgetter(1)
+_KEY, _RECORD = itemgetter(0), itemgetter(1)
 
 
 def read_window(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, count: int, bytes_max: int, reverse: bool
+    txn: Reader, low: bytes, high: bytes, count: int, bytes_max: int, reverse: bool
 ) -> tuple[list[Pair], bool]:
     """Stored pairs of [low, high), up to `count` and about `bytes_max`, at least one; and whether that is all."""
-    if low >= high:
-        return [], True
-    # Read straight from the cursor until a link to long keys appears. Links are the only empty records.
-    direct = len(low) <= HEAD_BYTES and len(high) <= HEAD_BYTES
-    pairs = seek(txn, low, high, reverse) if direct else iterate(txn, low, high, reverse=reverse)
     found: list[Pair] = []
-    size = step = 0
-    while len(found) < count and size <= bytes_max:
-        step = min(2 * step + 1, WINDOW_STEP, count - len(found))  # start small: records may be large
-        some = list(islice(pairs, step))
-        while some and (some[-1][0] < low if reverse else some[-1][0] >= high):
-            some.pop()
-        if direct and not all(map(_RECORD, some)):
-            pairs, direct = islice(iterate(txn, low, high, reverse=reverse), len(found), None), False
-            continue
-        found += some
-        if len(some) < step:
-            return found, True
-        size += sum([len(stored) + len(raw) for stored, raw in some])
-    return found, False
+    size = 0
+    # Take whole steps until a link to long keys appears. Links are the only empty records.
+    if len(low) <= HEAD_BYTES and len(high) <= HEAD_BYTES:
+        for some in txn.steps(low, high, reverse=reverse, limit=count):
+            sizes = list(map(len, map(_RECORD, some)))
+            if 0 in sizes:
+                break
+            found += some
+            size += sum(sizes) + sum(map(len, map(_KEY, some)))
+            if size > bytes_max:
+                return found, False
+        else:
+            return found, len(found) < count
+    for stored, raw in islice(iterate(txn, low, high, reverse=reverse), len(found), count):
+        found.append((stored, raw))
+        size += len(stored) + len(raw)
+        if size > bytes_max:
+            return found, False
+    return found, len(found) < count

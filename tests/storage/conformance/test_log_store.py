@@ -15,7 +15,7 @@ from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, ReplicaIdentity
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta
-from tests.storage.backends import Backend, durable, entries, stored
+from tests.storage.backends import Backend, durable, entries, record_count, stored
 
 GROUP = 7
 
@@ -166,7 +166,7 @@ async def test_what_is_compacted_is_swept_from_the_disk(backend: Backend) -> Non
     count = 20 * SWEEP_PER_STORE
     await put(store, entries=entries(1, count))
     await put(store, compact_to=count - 1)
-    while store._env.stat()["entries"] > 3:  # JOURNAL, START, one entry; the identity is not written
+    while record_count(store) > 3:  # JOURNAL, START, one entry; the identity is not written
         await durable(lambda done: store.submit([], done))
         await asyncio.sleep(0)
     assert [one.index for one in all_entries(reopen(backend))] == [count]
@@ -180,7 +180,7 @@ async def test_a_sweep_goes_on_after_a_restart(backend: Backend) -> None:
     store = backend.log()
     assert all_entries(store)[-1].index == 2_000
     await put(store, compact_to=1_999)
-    while store._env.stat()["entries"] > 3:
+    while record_count(store) > 3:
         await durable(lambda done: store.submit([], done))
 
 

@@ -1,0 +1,162 @@
+"""Checks a closed LMDB file with plain reads, and replaces a damaged one with a copy of what is intact.
+
+Invariant: LMDB does not open the file before the check has passed or the copy is in place.
+Invariant: the copy is checked and durable before it replaces the file. A failure or a crash leaves the file as it was.
+Invariant: unless the copy lost nothing, the damaged file is kept until its shards have been repaired.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+import lmdb
+
+from kvstore.base.errors import StartedTooEarly
+from kvstore.base.limits import MIB
+from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.inventory.audit import audit_all, find_commit
+from kvstore.storage.inventory.blocks import LOG_LAYOUT, STATE_LAYOUT, Layout
+from kvstore.storage.inventory.salvage import salvage
+from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE
+from kvstore.storage.lmdb_file import DATA_FILE, readable_metas
+from kvstore.storage.lmdb_pages import BadPage, Meta, PageFile, Tree, check_allocation
+from kvstore.storage.syscalls import sync_path
+from kvstore.system.private_files import FILE_MODE
+
+logger = logging.getLogger(__name__)
+
+DAMAGED_FILE = "data.mdb.damaged"
+PROBLEMS_MAX = 100
+_SPARE_MAP_BYTES = 64 * MIB
+
+
+@dataclass(frozen=True, slots=True)
+class Rewrite:
+    """A file that was replaced with a copy."""
+
+    file: str
+    reason: str
+    lost_records: int
+
+
+def layout_of(folder: Path) -> Layout:
+    return LOG_LAYOUT if LOG_LAYOUT.file.startswith(f"{folder.name}/") else STATE_LAYOUT
+
+
+def check_file(folder: Path, *, shared: bool = True) -> list[str]:
+    """What is wrong with a directory's `log` or `state` file. Only reads. For `shared`, see `open_inventory`."""
+    layout = layout_of(folder)
+    try:
+        faults = damaged_records(folder / DATA_FILE, layout, shared=shared)
+    except FileDamaged as error:
+        return [str(error)]
+    return [f"{layout.file}: {layout.differs(key, how)}" for key, how in faults]
+
+
+def damaged_records(path: Path, layout: Layout, *, shared: bool) -> list[tuple[bytes, str]]:
+    """Check the whole file, and return the first of the records that a rebuild would repair. Raises FileDamaged."""
+    with PageFile(path) as file:
+        try:
+            meta = file.checked_meta()
+            for _ in check_allocation(file, meta, overflow=True):
+                pass
+        except BadPage as error:
+            raise layout.broken(error) from error
+        tree = Tree(file, meta)
+        faults = audit_all(tree, layout, _listed_to(tree, meta, layout, shared=shared))
+        first = list(islice(faults, PROBLEMS_MAX))
+        for _ in faults:
+            pass
+        return first
+
+
+def _listed_to(tree: Tree, meta: Meta, layout: Layout, *, shared: bool) -> bytes:
+    commit = find_commit(tree, layout)
+    if commit is not None and (commit.transaction == meta.transaction if shared else commit.is_of(meta.transaction)):
+        return commit.listed_to
+    if shared:
+        return b""
+    raise layout.broken("the record of its last transaction is missing or stale")
+
+
+def has_inventory(folder: Path) -> bool:
+    """Whether the file's inventory is up to date, although an earlier release may have written to it."""
+    with PageFile(folder / DATA_FILE) as file:
+        metas = file.newest_first()
+        return bool(metas and _listed_to(Tree(file, metas[0]), metas[0], layout_of(folder), shared=True))
+
+
+def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | None:
+    """Check the file, and replace it if its structure is damaged. Raises DirectoryLost, StartRefused, OSError.
+
+    `known` is damage that was seen earlier. It counts even if the check passes, which may only have read the page
+    cache.
+    """
+    layout, path = layout_of(folder), folder / DATA_FILE
+    try:
+        damaged_records(path, layout, shared=shared)
+    except FileDamaged as error:
+        known = error.text
+    if not known:
+        return None
+    logger.error("%s is damaged: %s; copying its intact records to a new file", path, known)
+    try:
+        lost, exact = _copy_intact(folder, layout, shared=shared, reason=known)
+        if (lost or not exact) and not (folder / DAMAGED_FILE).exists():
+            os.link(path, folder / DAMAGED_FILE)
+        (folder / LOCK_FILE).unlink(missing_ok=True)  # it holds the old file's transaction id
+        os.replace(folder / COPY_FILE, path)
+        sync_path(folder)
+    finally:
+        (folder / COPY_FILE).unlink(missing_ok=True)
+    logger.warning("%s was rewritten; %d records must come from other replicas", path, lost)
+    return Rewrite(layout.file, known, lost)
+
+
+def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> tuple[int, bool]:
+    """Return the number of lost records, and whether the copy is certainly of the last transaction.
+
+    LMDB keeps the last two transactions. If the last is beyond repair, the previous one is what a crash before that
+    commit would have left. The journal and the log supply the rest, and startup notices if they no longer can.
+    """
+    path = folder / DATA_FILE
+    with PageFile(path) as file:
+        metas = [meta for meta in readable_metas(file, path) if meta.transaction]
+        for meta in metas:
+            tree = Tree(file, meta)
+            try:
+                listed_to = _listed_to(tree, meta, layout, shared=shared)
+                if not listed_to and meta is not metas[0]:
+                    break  # nothing could prove that its pages have not been reused
+                return _copy(folder, tree, layout, listed_to), len(metas) == 2 and meta is metas[0]
+            except FileDamaged as error:
+                logger.warning("transaction %d cannot be saved: %s", meta.transaction, error)
+    raise DirectoryLost(f"{path} is damaged beyond repair: {reason}", file=layout.file)
+
+
+def _copy(folder: Path, tree: Tree, layout: Layout, listed_to: bytes) -> int:
+    copy, old = folder / COPY_FILE, (folder / DATA_FILE).stat()
+    copy.unlink(missing_ok=True)
+    map_bytes = 4 * old.st_size + _SPARE_MAP_BYTES
+    try:
+        with lmdb.open(str(copy), subdir=False, map_size=map_bytes, mode=FILE_MODE, sync=False) as target:
+            lost = salvage(tree, tree.loose, target, layout, listed_to)
+    except lmdb.Error as error:
+        raise StartedTooEarly(
+            f"can't write a repaired copy of {folder / DATA_FILE}, which needs up to {old.st_size // MIB + 1} MiB of "
+            f"free space: {error}"
+        ) from error
+    finally:
+        Path(f"{copy}-lock").unlink(missing_ok=True)
+    copy.chmod(stat.S_IMODE(old.st_mode))
+    with suppress(OSError):  # the node must still open the file after root ran an offline tool
+        os.chown(copy, old.st_uid, old.st_gid)
+    sync_path(copy)
+    damaged_records(copy, layout, shared=False)
+    return lost
