@@ -125,7 +125,9 @@ class SimNode(Node):
             self.etcd = SimEtcd(self.config, self.metrics, self.exits, lambda: self.net)
 
     def open_stores(self) -> NodeStores:
-        loop = asyncio.get_running_loop()
+        loop, disk = asyncio.get_running_loop(), self._machine.disk
+        checks = self.verifies or disk.suspect is not None
+        rewrites = disk.repair() if checks else []
         log = MemoryLogStore(self._machine.disk, loop=loop, on_fatal=self.on_fatal, on_commit=self.on_log_commit)
         self.exits.callback(log.close)
         state = MemoryStateStore(self._machine.disk, loop=loop, on_fatal=self.on_fatal)
@@ -135,7 +137,15 @@ class SimNode(Node):
         # A node without an id is identified by its address. No fault partitions it before it has an id.
         node = identity.node if identity is not None else address
         self._host_on_network = self._network.host(node, address, self._process)
-        return NodeStores(log, state, self._machine.space, lambda: self._machine.full)
+        return NodeStores(
+            log,
+            state,
+            self._machine.space,
+            lambda: self._machine.full,
+            on_damage=disk.on_damage,
+            was_checked=checks,
+            rewrites=rewrites,
+        )
 
     def make_member_store(self) -> SimMemberStore:
         return SimMemberStore(self._machine)

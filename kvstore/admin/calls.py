@@ -112,6 +112,11 @@ class MergeTarget(Struct):
     descriptor: ShardDescriptor
 
 
+class Verified(Struct):
+    node: str  # the leader's id
+    intact: bool
+
+
 class Barred(Struct):
     taken_in: bool
 
@@ -140,6 +145,8 @@ def disk_full(*, node: str) -> None: ...
 def renewal_backlog(*, shard: int) -> None: ...
 @operation(HASH_SECONDS_MAX + 60.0)
 def check_consistency(*, shard: int) -> Document: ...
+@operation(HASH_SECONDS_MAX + 60.0, effect=False)
+def verify_copy(*, shard: int) -> Verified: ...
 @operation(POLL_SECONDS + 3.0)
 def hash_start(*, node: str, shard: int, check: str, after: int | None, scheme: int) -> Position: ...
 @operation(POLL_SECONDS + 3.0, effect=False)

@@ -14,7 +14,7 @@ from typing import Any
 from kvstore.base.errors import DiskFull, KVError, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.host.driver import HostDriver
-from kvstore.storage.defrag import require_space
+from kvstore.storage.defrag import CopyDamaged, require_space
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.state.store import LmdbStateStore
@@ -113,6 +113,8 @@ class Defragmenter:
                 released += await store.defragment(only_if_wasteful=only_if_wasteful)
             except KVError as error:
                 errors.append(error)
+                if isinstance(error, CopyDamaged):
+                    self._host.repairs.on_damage()
         if released:
             logger.info("defragmentation returned %d bytes to the file system", released)
             self._watch.on_space_released()

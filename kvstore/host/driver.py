@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Protocol
 
-from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
+from kvstore.base.errors import NotLeader, Unavailable
 from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
 from kvstore.host.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import PERIOD_SECONDS
@@ -30,6 +30,7 @@ from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
 from kvstore.host.reads.rounds import ASK_ALL_MS
+from kvstore.host.repair import Repairs
 from kvstore.host.slow_disk import SlowDisk
 from kvstore.host.snapshots import Snapshots
 from kvstore.host.version_evidence import learn_from_entries
@@ -73,6 +74,7 @@ class HostDriver:
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
         self._slow_disk = SlowDisk(self.core, environment)
+        self.repairs = Repairs(self.core, self.lifecycle, on_fatal)
         self.on_fatal = on_fatal
         self._observer: HostObserver | None = None
         self._campaigns = CampaignScheduler(environment.rng)
@@ -106,6 +108,7 @@ class HostDriver:
         """Load the stored replicas and start ticking."""
         self.lifecycle.load_all()
         self.purge.stop_replicas()
+        self.repairs.on_start()
         self._schedule_tick()
         self.schedule_iteration()
 
@@ -416,8 +419,7 @@ class HostDriver:
     def _rebuild_corrupt(self) -> None:
         rebuildable, self.core.rebuildable = self.core.rebuildable, []
         for replica in rebuildable:
-            if self.core.replicas.get(replica.group) is replica:
-                self.lifecycle.rebuild(replica)
+            self.repairs.rebuild(replica)
 
     # -- time ------------------------------------------------------------------------------------------------------
 
@@ -438,6 +440,7 @@ class HostDriver:
             silent = self.core.tick(now_ms, heard)
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)
+            self.repairs.tick(now_ms)
             self.purge.tick(now_ms)
             self._destroy_removed(now_ms)
             if not self.flusher.in_flight:
@@ -534,16 +537,6 @@ class HostDriver:
     def _name(self, node: str) -> str:
         place = self.environment.address_of(node)
         return place.name if place is not None else node
-
-    def on_damage(self, error: DamagedRecord) -> None:
-        """Stop the replica that owns a corrupt record, so that it is rebuilt. Re-raise if no replica owns it."""
-        for replica in self.core.replicas.values():
-            state = replica.state
-            if state is not None and error.data_key is not None and state.descriptor.covers(error.data_key):
-                replica.mark_corrupt(error)
-                self.mark(replica)
-                return
-        raise error
 
     # -- status -----------------------------------------------------------------------------------------------------
 

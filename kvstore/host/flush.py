@@ -124,10 +124,7 @@ class Flusher:
         for key in store.take_damaged():
             for replica in self.core.replicas.values():
                 if replica.state is not None and replica.state.descriptor.covers(key):
-                    replica.mark_corrupt(
-                        DamagedRecord(f"the data record {key!r} does not match its checksum", data_key=key)
-                    )
-                    self.core.mark(replica)
+                    replica.report_damage(DamagedRecord(f"the data record {key!r} is damaged", data_key=key))
 
     def _on_flushed(self, replicas: list[Replica], changes: dict[int, ShardChange]) -> None:
         writes = []

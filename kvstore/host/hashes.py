@@ -19,6 +19,7 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord, Overloaded, Unavailable
 from kvstore.host.driver import HostDriver
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.replica.state_hash import StateHash
 from kvstore.state.shard import ShardState
@@ -63,6 +64,7 @@ class _Job:
     captured: asyncio.Event = field(default_factory=asyncio.Event)
     hasher: StateHash | None = None
     progress: Progress = field(default_factory=Progress)
+    damage: DamagedRecord | None = None
 
 
 class HostHashes:
@@ -88,7 +90,8 @@ class HostHashes:
         job = _Job(check, replica, replica.state, self._environment.clock.boot_ms(), self._expire_later(shard))
         self._jobs[shard] = job
         if after is None:
-            self._capture(job)
+            with reading(replica):
+                self._capture(job)
         else:
             replica.on_empty_entry = partial(self._on_empty_entry, job, after)
         return Position(job.state.applied_index, job.state.applied_term, replica.raw.term)
@@ -133,7 +136,7 @@ class HostHashes:
         except DamagedRecord as error:
             # The replica keeps running until the verdict: the other replicas may be corrupt too.
             logger.error("group %d: consistency check: %s", job.replica.group, error)
-            self._environment.metrics.damaged_records += 1
+            job.damage = error
             job.progress = Progress(hasher.index, corrupt=True)
         if job.progress.done:
             hasher.close()
@@ -181,3 +184,5 @@ class HostHashes:
             job.replica.on_empty_entry = None
             if job.hasher is not None:
                 job.hasher.close()
+            if job.damage is not None and self._is_valid(job):
+                job.replica.report_damage(job.damage)

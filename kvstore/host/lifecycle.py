@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
+from kvstore.base.damage import LOG_FILE, STATE_FILE, Repair
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.base.versions import SINCE, Feature
@@ -29,6 +30,7 @@ from kvstore.state.history import History, Settings
 from kvstore.state.merge import is_over, may_have_absorbed
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import FOUNDING_INDEX, FOUNDING_TERM, decode_meta, encode_meta
+from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, ShardImage, nobody_waits
 from raft import ConfState, HardState
 from raft.errors import LogCompacted, LogUnavailable
@@ -126,10 +128,16 @@ class Lifecycle:
         if image is None and environment.log_store.groups()[group].parent:
             logger.warning("group %d: unflushed state cannot be replayed; waiting for a snapshot", group)
             return make_lost(self.environment, group)
+        damaged_at = environment.log_store.groups()[group].damaged_at
+        log = environment.log_store.open_group(group, verify_from=0 if image is None else image.applied_index)
+        if log.first_index() - 1 > (0 if image is None else image.applied_index):
+            text = f"the state of group {group} is older than the start of its log: {STATE_FILE} has lost writes"
+            raise DirectoryLost(text, file=STATE_FILE)
         if image is None:  # admitted, but has not received a snapshot
-            log = environment.log_store.open_group(group, verify_from=0)
             return make_replica(self.environment, group, log, None)
-        log = environment.log_store.open_group(group, verify_from=image.applied_index)
+        if log.identity.damaged_at != damaged_at:
+            lost = f"the log entries after index {log.last_index()} are lost"
+            environment.disk_health.add(LOG_FILE, group, lost, Repair.REBUILDING)
         if not _holds(log, image):
             environment.log_store.submit(
                 [LogWrite(group=group, reset=(image.applied_index, image.applied_term))], nobody_waits
@@ -150,6 +158,8 @@ class Lifecycle:
         replica = make_replica(
             self.environment, group, log, ShardState.load(group, image, sessions, environment.state_store)
         )
+        if isinstance(damage, FileDamaged):
+            raise damage
         if damage is not None:
             replica.mark_corrupt(damage)
         return replica
@@ -253,6 +263,10 @@ class Lifecycle:
             self.core.add(fresh)
 
         forget_log(self.environment, group, log, forgotten)
+
+    def is_returning(self, group: int) -> bool:
+        """Whether a group that has no replica at the moment is about to get one."""
+        return group in self._admitting or group in self.split_apply.awaiting_replay
 
     def is_flushed_first(self, replicas: Iterable[Replica], start: bytes, end: bytes) -> bool:
         """Request a flush and return True if discarding the range's unflushed changes would stall the event loop.

@@ -16,6 +16,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 
 import msgspec
 
@@ -44,6 +45,8 @@ ADMIT_SECONDS = 5.0
 SESSIONS_PER_STEP = 200
 REFUSED_SECONDS = 0.5
 """Maximum backoff after a refused offer, which gives the receiver time to clear the conflict."""
+DAMAGED_SECONDS = 5.0
+"""Backoff after a snapshot met damage, in case no other replica can take over."""
 FOLLOWS_SECONDS = 1.0
 """Interval between checks of whether a receiver has caught up after its snapshot."""
 
@@ -135,6 +138,25 @@ class Snapshots:
         self._refused.pop(key, None)
         self._tasks.spawn(self._bring_up(replica, message, node, reader))
 
+    async def verify(self, replica: Replica) -> bool:
+        """Read what a snapshot would send. Return whether that was possible, and it is intact."""
+        reader = None if replica.state is None else self._open(replica, replica.state)
+        if reader is None:
+            return False
+        try:
+            for number in count():
+                await self.environment.long_work.next_step()
+                if reader.chunk(number) is None:
+                    break
+        except DamagedRecord as error:
+            replica.report_damage(error)
+            return False
+        except SnapshotLost:
+            return False
+        finally:
+            reader.close()
+        return True
+
     def _open(self, replica: Replica, state: ShardState) -> SnapshotReader | None:
         """Open the flushed state, or return None if it is not ready. State that predates a split is never sent, because
         the receiver may already have the child."""
@@ -199,7 +221,8 @@ class Snapshots:
             installed = True
             self.environment.metrics.snapshots_sent += 1
         except DamagedRecord as error:
-            replica.mark_corrupt(error)  # let a healthy replica lead and send the snapshot
+            replica.report_damage(error)  # it keeps its vote, so that a healthy replica can lead and send the snapshot
+            self._refused[replica.group, message.to_id] = asyncio.get_running_loop().time() + DAMAGED_SECONDS
         except (ConnectionError, TimeoutError, SnapshotRefused, SnapshotLost) as error:
             if isinstance(error, SnapshotRefused):  # an overlapping replica may have to be removed first
                 pause = REFUSED_SECONDS * self.environment.rng.uniform(0.5, 1.0)

@@ -16,6 +16,8 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.replacement import Membership
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
+from kvstore.storage.errors import FileDamaged
+from kvstore.storage.file_check import Rewrite
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.state.store import EnvStateStore
 from kvstore.transport.connection import LinkStats
@@ -31,6 +33,11 @@ class NodeStores:
     is_full: Callable[[], bool]
     make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
     policy_file: Path | None = None
+    health_file: Path | None = None
+    on_damage: Callable[[FileDamaged], None] = lambda _: None  # makes the next start repair the file
+    on_stable: Callable[[], None] = lambda: None  # the process has run for a while, so it is in no crash loop
+    was_checked: bool = False  # see `DataDirectory`
+    rewrites: Sequence[Rewrite] = ()
     format_damage: str = ""  # what was wrong with FORMAT, which has been written again
 
 

@@ -7,6 +7,7 @@ point is equally safe.
 Invariant: no Raft group runs before `identity.cluster` is durable, and nothing is sent to a peer before
            `identity.boots` is, which orders the processes that have used the directory.
 Invariant: a fatal error (failed commit, broken invariant) sets `fatal`, and the node does no work after it.
+           FileDamaged is the exception: the node still stops gracefully, and its `successor` repairs the file.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
+from kvstore.host.scrub import Scrubber
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
@@ -45,6 +47,7 @@ from kvstore.node.credentials import Credentials
 from kvstore.node.full_disk import watch_disk
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
+from kvstore.node.health_file import load_health
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
 from kvstore.node.member_file import MemberFile
@@ -64,14 +67,16 @@ from kvstore.service.service import Service
 from kvstore.service.shards import Shards
 from kvstore.service.tenants import Tenants
 from kvstore.service.watch.hub import WatchHub
-from kvstore.storage.directory import DataDirectory, DiskWatch
+from kvstore.storage.directory import HEALTH, DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
-from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.gauges import add_storage_gauges
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state.store import LmdbStateStore
+from kvstore.storage.suspect_marker import SuspectMarker
+from kvstore.system.crash_guard import STARTING_CPU_SECONDS, CrashGuard
 from kvstore.system.switch_interval import short_switch_interval
 from kvstore.transport.hello import Identity
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
@@ -83,6 +88,8 @@ if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
+
+STABLE_SECONDS = 60.0  # a process that is killed later than this is not part of a crash loop
 
 
 class Node:
@@ -113,10 +120,13 @@ class Node:
         self._admin: NodeAdmin | None = None
         self._host: HostDriver | None = None
         self._gossip: NodeGossip | None = None
-        self._stopping = False
+        self._stopping = self._killed = False
         self.tls: NodeTls | None = None
         self._dialer = PLAINTEXT
         self.etcd: NodeEtcd | None = None
+        self._stores: NodeStores | None = None
+        self.verifies = False  # check every page of the files before opening them
+        self.crash_guard: CrashGuard | None = None  # set by a program that owns its process
 
     @property
     def name(self) -> str:
@@ -165,35 +175,54 @@ class Node:
             logger.warning(warning)
 
     async def _start_or_reset(self, started_ms: int) -> None:
-        """A directory that lost its votes cannot keep its ids safely, so the node replaces its former member."""
+        """A directory that lost its votes cannot keep its ids safely, so the node replaces its former member.
+
+        Before that, it checks every page, which saves a file that has lost nothing but replicated records.
+        """
         try:
             self._members.finish_set_aside()
         except (OSError, DamagedRecord) as error:
             raise StartRefused(f"can't finish setting the files in {self.config.data} aside: {error}") from error
+        lost = await self._try_start(started_ms)
+        if lost is not None and not self.verifies:
+            logger.error("%s", lost)
+            self.verifies = True
+            lost = await self._try_start(started_ms)
+        if lost is None:
+            return
+        peers = self.make_peers()
+        self.exits.push_async_callback(peers.close)
+        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
+        await self.exits.aclose()
+        self.verifies = False
+        await self._start(started_ms)
+
+    async def _try_start(self, started_ms: int) -> DirectoryLost | None:
+        """If the files are damaged, release everything and return the reason."""
         try:
             await self._start(started_ms)
-            return
+            return None
         except DirectoryLost as error:
             lost = error
-        self._admin = self._host = self._gossip = None
+        except FileDamaged as error:
+            lost = DirectoryLost(str(error), file=error.file)
+        self._admin = self._host = self._gossip = self._stores = None
         await self.exits.aclose()
         for one in (self._listener, self._datagrams):
             if one is not None:
                 one.close()
         self._listener = self._datagrams = None
-        peers = self.make_peers()
-        self.exits.push_async_callback(peers.close)
-        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
-        await self.exits.aclose()
         self.metrics = Metrics(node=self.name)
-        await self._start(started_ms)
+        if self.crash_guard is not None:
+            self.crash_guard.limit(0)  # checking every page takes as long as it takes
+        return lost
 
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
         self._start_tls()
         self._dialer = self.make_dialer()
         self._bind_etcd()
-        stores = self.open_stores()
+        self._stores = stores = self.open_stores()
         self._identity = stored = StoredIdentity(self.config, stores, self._members, self.rng)
         environment = self._make_environment(stores, stored)
         peers = self.make_peers()
@@ -332,6 +361,10 @@ class Node:
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(watch_disk(self.host, environment, stores), "disk-watch")
+        scrubber = Scrubber(self.host, stores.log, stores.state, suspect=stores.was_checked)
+        self._spawn(scrubber.run(), "scrub")
+        self._spawn(scrubber.watch_writers(), "writer-watch")
+        self.exits.callback(asyncio.get_running_loop().call_later(STABLE_SECONDS, stores.on_stable).cancel)
         if stores.make_defragmenter is not None:
             defragmenter = stores.make_defragmenter(self.host)
             self.admin.defrag.attach(defragmenter)
@@ -341,7 +374,9 @@ class Node:
 
     def open_stores(self) -> NodeStores:
         loop = asyncio.get_running_loop()
-        directory = DataDirectory.open(self.config.data, map_bytes=self.config.map_bytes)
+        directory = DataDirectory.open(
+            self.config.data, map_bytes=self.config.map_bytes, verify=self.verifies, before_lmdb=self._guard_lmdb
+        )
         self.exits.callback(directory.close)
         watch = DiskWatch(directory, reserve_bytes=self.config.reserve_bytes)
         try:
@@ -367,8 +402,18 @@ class Node:
             lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
             partial(Defragmenter, log=log, state=state, watch=watch),
             directory.path / "policy",
-            format_damage=directory.format_damage,
+            directory.path / HEALTH,
+            directory.marker.on_damage,
+            directory.marker.clear,
+            directory.was_checked,
+            directory.rewrites,
+            directory.format_damage,
         )
+
+    def _guard_lmdb(self, marker: SuspectMarker) -> None:
+        if self.crash_guard is not None:
+            self.crash_guard.report_to(marker.descriptor)
+            self.crash_guard.limit(STARTING_CPU_SECONDS)
 
     def set_aside(self, why: str) -> object:
         """Move the files of an unusable directory aside and return their new location."""
@@ -437,6 +482,9 @@ class Node:
             cluster_version=self._credentials.begin(stored.set_cluster_version),
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
+        environment.disk_health = load_health(stores.health_file, self.clock.wall_ms)
+        for rewrite in stores.rewrites:
+            environment.disk_health.add(rewrite.file, NO_SHARD, rewrite.reason, Repair.REWRITTEN)
         return environment
 
     def _make_router(
@@ -549,7 +597,16 @@ class Node:
         """
         logger.critical("fatal: %s", explain_limit(error, self.config.data) or repr(error))
         if not self.fatal.done():
+            if isinstance(error, FileDamaged) and self._stores is not None:
+                self._stores.on_damage(error)
             self.fatal.set_result(error)
+
+    def successor(self) -> Node:
+        """A node to start after this one has stopped with FileDamaged. It has the current credentials."""
+        node = Node(self.config, clock=self.clock, rng=self.rng)
+        node._credentials, node.crash_guard = self._credentials, self.crash_guard
+        node.verifies = True
+        return node
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> None:
         """Each task has its own owner, so that it stops before whatever was started earlier."""
@@ -566,13 +623,14 @@ class Node:
             return
         self._stopping = True
         try:
-            if self._admin is not None and not self.fatal.done():
+            if self._admin is not None and not self._killed and (not self.fatal.done() or self._is_file_damaged):
                 await self.host.hand_over()
                 if self.etcd is not None:
                     await self.etcd.drain()
                 await self.gossip.leave()
                 await self.http.drain()  # needs the groups and the peer links
         finally:
+            self._stores = None
             try:
                 await self.exits.aclose()
             finally:
@@ -581,8 +639,14 @@ class Node:
                         one.close()  # has no other owner if the start failed early
                 self._stopped.set()
 
+    @property
+    def _is_file_damaged(self) -> bool:
+        """Whatever can be read is still right, so the node can hand its work over."""
+        return self.fatal.done() and not self.fatal.cancelled() and isinstance(self.fatal.result(), FileDamaged)
+
     async def kill(self) -> None:
         """Stop without transferring leadership, to imitate a crash or to stop a whole cluster."""
+        self._killed = True
         if self._host is not None:
             self._host.halt()
         if not self.fatal.done():

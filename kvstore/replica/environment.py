@@ -19,6 +19,7 @@ from kvstore import __version__
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
+from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
@@ -99,6 +100,8 @@ class WorkLists:
 
     stopped: list[int] = field(default_factory=list)
     """The replica has stopped. Filled by `Replica.fail`; drained by host/core."""
+    damaged: dict[int, DamagedRecord] = field(default_factory=dict)
+    """A read met damage. Filled by `Replica.report_damage`; drained by host/repair."""
     held: dict[int, None] = field(default_factory=dict)
     """A CommitMerge waits for the local source. Filled and drained by `Replica.note_held`; host/core retries them."""
     behind: dict[int, None] = field(default_factory=dict)

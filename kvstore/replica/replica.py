@@ -45,6 +45,7 @@ from kvstore.state.command import AdminCommand, DecodedWrite, PrepareMerge
 from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
+from kvstore.storage.errors import FileDamaged
 from kvstore.storage.protocol import GroupLog
 from kvstore.wire.stream import Mutate, Read, Refused, Results
 from raft import Entry, RaftError, RawNode, Role, Status
@@ -397,7 +398,7 @@ class Replica:
             self.lock_waits.expire()
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
-            self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
+            self.stop_for_rebuild("the local replica of the merge source is unavailable")
 
     def propose(self, now: Instant) -> None:
         """Turn the staged requests into entries. The replica must not be failed, installing or starting."""
@@ -506,8 +507,15 @@ class Replica:
 
     def mark_corrupt(self, error: DamagedRecord) -> None:
         """Stop because stored data failed a check. The replica is rebuilt once another one leads."""
+        self.report_damage(error)
+        self.stop_for_rebuild("damaged data on disk")  # callers see the reason, and the error may quote a key
+
+    def report_damage(self, error: DamagedRecord) -> None:
+        """Like `mark_corrupt`, if no request or entry needed the record. The replica first gives up its leadership."""
         self.environment.metrics.damaged_records += 1
-        self.stop_for_rebuild(f"damaged data on disk: {error}")
+        reported = self.environment.work.damaged
+        if self.group not in reported or isinstance(error, FileDamaged):
+            reported[self.group] = error
 
     def stop_for_rebuild(self, reason: str) -> None:
         """Stop serving. The host drops the data only after it has heard from another leader."""

@@ -127,17 +127,34 @@ async def test_without_a_majority_nothing_is_destroyed_and_the_finding_stays() -
         assert cluster.findings() == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("corrupt", "rebuilds", "status"), [(1, 1, "consistent"), (2, 0, "inconsistent")])
+@pytest.mark.parametrize("corrupt", [[0], [1], [0, 1], [1, 2], [0, 2]])
 @simulated
-async def test_corrupt_records_stop_only_a_minority(corrupt: int, rebuilds: int, status: str) -> None:
+async def test_corrupt_replicas_are_rebuilt_from_an_intact_one(corrupt: list[int]) -> None:
     async with checked() as cluster:
-        for node in cluster.nodes[:corrupt]:
-            with node.states._env.begin(write=True) as txn:
-                txn.put(DATA + KEY, bytes(40))
-        assert sum(one["corrupt"] for one in (await cluster.check())["replicas"]) == corrupt
-        await asyncio.sleep(10)
-        assert (await cluster.check())["status"] == status
-        assert sum(cluster.counts("rebuilds")) == rebuilds
+        for number in corrupt:
+            cluster.nodes[number].disk.state_env.flip(DATA + KEY, 0)
+        assert sum(one["corrupt"] for one in (await cluster.check())["replicas"]) == len(corrupt)
+        await asyncio.sleep(30)
+        assert (await cluster.check())["status"] == "consistent"
+        assert cluster.values() == [b"good"] * 3
+        repairs = [[one.repair for one in node.environment.disk_health.findings] for node in cluster.nodes]
+        assert repairs == [["rebuilt"] if number in corrupt else [] for number in range(3)]
+
+
+@simulated
+async def test_no_data_is_dropped_while_every_replica_is_corrupt() -> None:
+    """Each holds the only good copies of the others' damaged records."""
+    async with checked() as cluster:
+        keys = [DATA + KEY.replace(b"last", b"%d" % number) for number in range(3)]
+        for node, key in zip(cluster.nodes, keys, strict=True):
+            node.disk.state_env.flip(key, 0)
+        await cluster.check()
+        await asyncio.sleep(120)
+        assert cluster.values() == [b"good"] * 3
+        for node in cluster.nodes:
+            assert all(key in node.disk.state_env.current.data for key in keys) and not node.replica.failed
+            assert [one.repair for one in node.environment.disk_health.findings] == ["waiting"]
+            assert node.replica.raw.term < 25, "the attempts to hand over become rare"
 
 
 @pytest.mark.parametrize(("index_offset", "term_offset"), [(5, 0), (-1, -1)], ids=["ahead", "other-term"])

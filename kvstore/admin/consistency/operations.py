@@ -16,6 +16,7 @@ import msgspec
 
 from kvstore.admin import calls
 from kvstore.admin.consistency.check import Send, ShardCheck
+from kvstore.admin.consistency.rebuilds import RebuildChecks
 from kvstore.admin.consistency.report import Report
 from kvstore.admin.consistency.schedule import Schedule
 from kvstore.admin.peer_api import PeerClient
@@ -44,7 +45,9 @@ class ConsistencyAdmin:
         self._findings: dict[int, Report] = {}
         self._checking = asyncio.Lock()
         self._ids = count()
+        self._rebuilds = RebuildChecks(host, at_leader)
         self.handlers = [
+            *self._rebuilds.handlers,
             calls.check_consistency.handled_by(self._check_here),
             calls.hash_start.handled_by(self._hash_start),
             calls.hash_poll.handled_by(self._hash_poll),
@@ -66,7 +69,12 @@ class ConsistencyAdmin:
         return await self._at_leader(shard, calls.check_consistency(shard=shard))
 
     async def run(self) -> None:
-        """Check the shards led here as they become due, until cancelled."""
+        """The node's background task."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._rebuilds.run())
+            await self._check_when_due()
+
+    async def _check_when_due(self) -> None:
         replicas, version = self._host.core.replicas, self._environment.cluster_version
         with contextlib.closing(self._hashes):
             while True:

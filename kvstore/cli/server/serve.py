@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -33,6 +33,7 @@ from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
 from kvstore.system.child_process import EXIT_WITH_STDIN
+from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
 
 if TYPE_CHECKING:
     from kvstore.node import Node
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore.serve")
 
 REGISTER_SECONDS = 0.2
+RESTART_SECONDS_MIN = 1.0  # between two starts in one process
 
 
 def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -157,41 +159,60 @@ def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
 
 
 async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
-    """Start, serve, stop. Gives the exit code; raises StartRefused."""
+    """Start, serve, stop. Gives the exit code; raises StartRefused. A damaged file is repaired by starting again."""
     from kvstore.node import Node
-    from kvstore.system.collector import Collector
 
     node = Node(replace(settings.config, cluster_secrets=with_bom_variants(settings.config.cluster_secrets)))
-    asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
+    node.crash_guard = guard = CrashGuard()
+    loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     _on_signals(stop, supervised=supervised)
-    if supervised or settings.secret_file or settings.root_token_file or settings.config.tls_cert:
-        _on_hangup(node, settings.secret_file, settings.root_token_file)
     stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
-    starting = asyncio.create_task(node.start(), name="start")
     try:
-        await _first_of(starting, stop_requested, node.fatal)
-        if node.fatal.done():
-            await _die(node, settings.config.data)
-        if starting.done():
-            starting.result()
-            Collector(node.metrics).begin()
-            log.info("serving", extra={"address": settings.config.advertise_address})
-            async with asyncio.TaskGroup() as tasks:
-                announcing = tasks.create_task(_announce(node)) if supervised else None
-                await _first_of(stop_requested, node.fatal)
-                if announcing is not None:
-                    announcing.cancel()
-            if node.fatal.done():
-                await _die(node, settings.config.data)
-            await node.stop()
-        else:
-            starting.cancel()  # start() cleans up when cancelled
-            await asyncio.wait([starting])
-        log.info("stopped")
-        return 0
+        while True:
+            loop.set_exception_handler(partial(_on_unhandled, node))
+            if supervised or settings.secret_file or settings.root_token_file or settings.config.tls_cert:
+                _on_hangup(node, settings.secret_file, settings.root_token_file)
+            began = loop.time()
+            await _serve(node, guard, stop_requested, supervised=supervised)
+            guard.limit(0)
+            if not stop.is_set():
+                await asyncio.wait([stop_requested], timeout=began + RESTART_SECONDS_MIN - loop.time())
+            if stop.is_set():
+                log.info("stopped")
+                return 0
+            log.warning("starting again to repair the damaged file")
+            node = node.successor()
     finally:
+        guard.limit(0)
         stop_requested.cancel()
+
+
+async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], *, supervised: bool) -> None:
+    """Run the node until it has stopped, on request or because a file is damaged."""
+    from kvstore.system.collector import Collector
+
+    starting = asyncio.create_task(node.start(), name="start")
+    await _first_of(starting, stop_requested, node.fatal)
+    await _die_if_failed(node)
+    if not starting.done():
+        starting.cancel()  # start() cleans up when cancelled
+        await asyncio.wait([starting])
+        return
+    starting.result()
+    end_collector = Collector(node.metrics).begin()
+    guard.limit(SERVING_CPU_SECONDS)
+    log.info("serving", extra={"address": node.address})
+    async with asyncio.TaskGroup() as tasks:
+        announcing = tasks.create_task(_announce(node)) if supervised else None
+        await _first_of(stop_requested, node.fatal)
+        if announcing is not None:
+            announcing.cancel()
+    await _die_if_failed(node)
+    if not node.fatal.done():  # otherwise a writer thread may never finish
+        guard.limit(STARTING_CPU_SECONDS)
+    await node.stop()
+    end_collector()
 
 
 async def _announce(node: Node) -> None:
@@ -220,18 +241,20 @@ def _on_unhandled(node: Node, loop: asyncio.AbstractEventLoop, context: dict[str
         node.on_fatal(error)
 
 
-async def _die(node: Node, data: Path) -> NoReturn:
+async def _die_if_failed(node: Node) -> None:
     """Exit immediately after a failed fsync or assertion, because a graceful stop could write more data.
 
     A node rejected by its cluster instead stops cleanly and raises StartRefused.
     """
+    from kvstore.storage.errors import FileDamaged
     from kvstore.storage.os_limits import explain_limit
 
-    error = node.fatal.result()
+    if not node.fatal.done() or isinstance(error := node.fatal.result(), FileDamaged):
+        return
     if isinstance(error, StartRefused):
         await node.stop()
         raise error
-    log.critical("fatal error, exiting", exc_info=None if explain_limit(error, data) else error)
+    log.critical("fatal error, exiting", exc_info=None if explain_limit(error, node.config.data) else error)
     logging.shutdown()
     os._exit(1)
 

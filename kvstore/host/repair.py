@@ -1,0 +1,214 @@
+"""Decides what becomes of a replica whose data is damaged, and keeps `DiskHealth` up to date.
+
+Every read is verified, so a replica can run on safely until it needs a damaged record. One that does stops at once
+(`Replica.mark_corrupt`). One whose damage was found in the background first gives up its leadership, and keeps its vote
+until another replica leads: the others may be damaged too. Either is then rebuilt (`Lifecycle.rebuild`).
+
+Invariant: data is dropped only after the leader has read its own copy to the end. So a shard's only voter keeps
+           whatever it has, and so do replicas that are all damaged.
+Invariant: no replica is rebuilt while the files are suspect. Writing to damaged pages would spread the damage.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+
+from kvstore.base.damage import STATE_FILE, Finding, Repair
+from kvstore.base.errors import DamagedRecord
+from kvstore.host.core import HostCore
+from kvstore.host.lifecycle import Lifecycle
+from kvstore.replica.replica import Replica
+from kvstore.state.shard import ShardState
+from kvstore.storage.errors import FileDamaged
+from kvstore.storage.protocol import LogWrite, nobody_waits
+from raft import ProgressState
+
+logger = logging.getLogger(__name__)
+
+HAND_OVER_ELECTIONS_MAX = 600  # the pause between transfer attempts, which block writes, doubles up to this
+
+
+class Repairs:
+    """One per node."""
+
+    def __init__(self, core: HostCore, lifecycle: Lifecycle, on_fatal: Callable[[BaseException], None]) -> None:
+        self._core = core
+        self._lifecycle = lifecycle
+        self._environment = core.environment
+        self._on_fatal = on_fatal
+        self._damaged: dict[int, ShardState] = {}  # by group: states that still serve
+        self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
+        self._replaceable: dict[int, Replica] = {}  # by group: the leader's copy was found intact
+        self._hand_overs = 0  # attempts since all was last repaired
+        self._hand_over_at_ms = 0
+        self._is_following = False  # some finding is not repaired yet
+        # Set by the scrub:
+        self.files_suspect = False
+        self.on_damage: Callable[[], None] = lambda: None
+        self.on_repaired: Callable[[], None] = lambda: None
+        # Set by admin/consistency/rebuilds, which replies with `on_leader_intact`:
+        self.ask_leader: Callable[[Replica], None] = self.on_leader_intact
+
+    @property
+    def _may_write(self) -> bool:
+        return not (self.files_suspect or self._environment.work.damaged)
+
+    def may_rebuild(self, replica: Replica) -> bool:
+        """Whether to drop the data of a replica that has heard from a leader. If not, call again later."""
+        if self._may_write and self._replaceable.get(replica.group) is not replica:
+            self.ask_leader(replica)
+        return self._may_write and self._replaceable.get(replica.group) is replica
+
+    def on_leader_intact(self, replica: Replica) -> None:
+        self._replaceable[replica.group] = replica
+
+    def rebuild(self, replica: Replica) -> None:
+        """Rebuild a stopped replica that has heard from a leader, if it is time."""
+        if self._core.replicas.get(replica.group) is replica and self.may_rebuild(replica):
+            self._lifecycle.rebuild(replica)
+            replicas = self._core.replicas
+            self._replaceable = {group: one for group, one in self._replaceable.items() if replicas.get(group) is one}
+
+    def on_start(self) -> None:
+        """Resume the repairs that a restart interrupted. Call after the replicas are loaded."""
+        for finding in self._environment.disk_health.unrepaired():
+            self._is_following = True
+            replica = self._core.replicas.get(finding.shard)
+            if replica is not None and replica.state is not None and finding.repair != Repair.REBUILDING:
+                self._damaged[finding.shard] = replica.state
+
+    def report(self, replica: Replica, error: DamagedRecord) -> bool:
+        """Schedule the replica's rebuild. Return whether it was thought to be intact."""
+        if replica.state is not None and not replica.corrupt:
+            self._damaged[replica.group] = replica.state
+        return self._add(replica.group, error)
+
+    def report_entry(self, replica: Replica, index: int, error: DamagedRecord) -> bool:
+        """Like `report` for a log entry, which is compacted away once the state has its effect."""
+        self._bad_entries[replica.group] = max(index, self._bad_entries.get(replica.group, 0))
+        return self._add(replica.group, error)
+
+    def _add(self, group: int, error: DamagedRecord) -> bool:
+        self._is_following = True
+        is_new = self._environment.disk_health.add(error.file or STATE_FILE, group, str(error), Repair.WAITING)
+        if is_new:
+            logger.error("group %d: %s is damaged: %s", group, error.file or STATE_FILE, error)
+        return is_new
+
+    def damaged_groups(self) -> list[int]:
+        return list(self._damaged)
+
+    def found_intact(self, groups: Collection[int]) -> None:
+        """A whole pass found no damage in these groups. A last copy can lose its damage as its history expires."""
+        for group in groups:
+            if (replica := self._core.replicas.get(group)) is not None and _is_only_voter(replica):
+                self._damaged.pop(group, None)
+
+    def tick(self, now_ms: int) -> None:
+        work = self._environment.work
+        if work.damaged:
+            reported, work.damaged = work.damaged, {}
+            for group, error in reported.items():
+                self._take(group, error)
+        if self._is_following:
+            self._advance(now_ms)
+            self._follow()
+
+    def _take(self, group: int, error: DamagedRecord) -> None:
+        replica = self._core.replicas.get(group)
+        if isinstance(error, FileDamaged):  # the repair of the file finds the shards, which may be others
+            self.files_suspect = True
+            self._on_fatal(error)
+        elif replica is not None and self.report(replica, error):
+            self.on_damage()
+
+    def _advance(self, now_ms: int) -> None:
+        hand_over, handed = now_ms >= self._hand_over_at_ms, False
+        for group, state in tuple(self._damaged.items()):
+            replica = self._core.replicas.get(group)
+            if replica is None or replica.state is not state or replica.corrupt:
+                del self._damaged[group]
+            elif replica.is_leader:
+                handed |= hand_over and self._hand_over(replica)
+            elif replica.raw.leader_id and self.may_rebuild(replica):
+                replica.stop_for_rebuild("damaged data on disk")
+        if handed:
+            self._hand_overs += 1
+            elections = min(2**self._hand_overs, HAND_OVER_ELECTIONS_MAX)
+            self._hand_over_at_ms = now_ms + elections * self._environment.config.election_ms
+        for group, index in tuple(self._bad_entries.items()):
+            if self._compact_past(group, index):
+                del self._bad_entries[group]
+
+    def _hand_over(self, leader: Replica) -> bool:
+        """Try the followers in turn, since one may be damaged too. One that waits for a snapshot cannot take over."""
+        progress = leader.raw.status().progress
+        able = [peer for peer in sorted(leader.raw.voter_peers) if progress[peer].state == ProgressState.REPLICATE]
+        for turn in range(len(able)):
+            target = able[(self._hand_overs + turn) % len(able)]
+            if leader.transfer_away(but=[peer for peer in progress if peer != target]):
+                self._core.mark(leader)
+                return True
+        return False
+
+    def _compact_past(self, group: int, index: int) -> bool:
+        """Return whether the entry is gone, or goes with the replica."""
+        replica, image = self._core.replicas.get(group), self._environment.state_store.shards().get(group)
+        if replica is None or replica.state is None or replica.failed:
+            return True
+        if not replica.log.first_index() <= index <= replica.log.last_index():
+            return True
+        if image is None or not index <= image.applied_index <= replica.log.last_index():
+            self._environment.flush_wanted |= replica.state.applied_index >= index
+        elif self._may_write:
+            try:
+                replica.log.term(image.applied_index)  # which compaction keeps
+            except DamagedRecord as error:
+                self.report(replica, error)
+                return True
+            self._environment.log_store.submit([LogWrite(group=group, compact_to=image.applied_index)], nobody_waits)
+        return False
+
+    def _follow(self) -> None:
+        health = self._environment.disk_health
+        for finding in health.unrepaired():
+            repair = self._repair_of(finding)
+            if repair != finding.repair:
+                log = logger.error if repair == Repair.NO_COPY else logger.warning
+                log("group %d: repair of %s: %s", finding.shard, finding.file, _EXPLANATIONS[repair])
+                health.advance(finding, repair)
+        if not health.unrepaired():
+            self._is_following = False
+            self._hand_overs = self._hand_over_at_ms = 0
+            self.on_repaired()
+
+    def _repair_of(self, finding: Finding) -> Repair:
+        group = finding.shard
+        replica = self._core.replicas.get(group)
+        if replica is None:
+            return finding.repair if self._lifecycle.is_returning(group) else Repair.REMOVED
+        if replica.state is None or replica.installing:
+            return Repair.REBUILDING
+        waits = group in self._damaged or replica.corrupt
+        if waits or replica.healing.damaged:
+            return Repair.NO_COPY if _is_only_voter(replica) else Repair.WAITING if waits else Repair.REBUILDING
+        if group in self._bad_entries:
+            return Repair.WAITING
+        rebuilt = finding.repair == Repair.REBUILDING
+        return Repair.REBUILT if rebuilt else Repair.REWRITTEN
+
+
+_EXPLANATIONS = {
+    Repair.WAITING: "waiting for another replica to lead with an intact copy",
+    Repair.REBUILDING: "receiving the data from the leader",
+    Repair.NO_COPY: "the shard has no other copy. Its data is kept; restore it from a backup (`kvctl restore`)",
+    Repair.REBUILT: "the replica is complete again",
+    Repair.REMOVED: "the replica has left this node",
+    Repair.REWRITTEN: "the damaged records are no longer needed",
+}
+
+
+def _is_only_voter(replica: Replica) -> bool:
+    conf = replica.raw.conf_state
+    return {*conf.voters, *conf.voters_outgoing} == {replica.replica_id}
