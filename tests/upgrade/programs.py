@@ -10,6 +10,7 @@ RELEASE_0_1 = "cc0f293e4ebb1d01887243ea3d63f53f1bef714b"  # directory format 1
 FORMAT_2 = "979d1d07c135065c9699dec314cfe150013bd8d4"
 RELEASE_0_2 = "eacdd983e66a48cf2c114717e4d290f3ff70d576"  # directory format 3, backup format 1
 RELEASE_0_3 = "ff1b9b3b56e9112d521c6b25773ede048f7ad9dd"  # directory format 4, backup formats 2 and 3
+RELEASE_0_4 = "50c9055a8d645b4bff037e9946cf6bac66b01738"  # directory format 5, archive and encryption format 1
 
 
 def program_of(commit: str, folder: Path) -> dict[str, str]:

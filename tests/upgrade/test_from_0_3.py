@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from kvstore import __version__
+from kvstore.storage.directory import FORMAT_VERSION
 from kvstore.testing import LocalCluster
 from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
@@ -14,13 +16,15 @@ from kvstore.testing.process_cluster import ProcessCluster
 from tests.backup.programs import kvctl
 from tests.upgrade import workload
 from tests.upgrade.programs import RELEASE_0_3, program_of
-from tests.upgrade.test_rolling import led_by, replace_program, risen
+from tests.upgrade.test_rolling import check_protected, led_by, replace_program, risen
 
 pytestmark = pytest.mark.slow
 
+NEWER = f"{__version__} or later"
 
-def released_cluster(folder, nodes):
-    cluster, old = ProcessCluster(folder, nodes), program_of(RELEASE_0_3, folder)
+
+def released_cluster(folder, nodes, release=RELEASE_0_3):
+    cluster, old = ProcessCluster(folder, nodes), program_of(release, folder)
     for node in cluster.nodes.values():
         node.surroundings = old
     return cluster, old
@@ -31,14 +35,14 @@ def directory_format(folder):
 
 
 @asynccontextmanager
-async def released_client(cluster, old):
-    """Runs workload.py on 0.3, and lets it check its results on exit."""
+async def released_client(cluster, old, version="0.3.0"):
+    """Runs workload.py on that release, and lets it check its results on exit."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, workload.__file__, *cluster.endpoints, env=os.environ | old, stdin=pipe, stdout=pipe
     )
     try:
-        assert await process.stdout.readline() == b"0.3.0\n"
+        assert await process.stdout.readline() == f"{version}\n".encode()
         yield
         process.stdin.close()
         transfers, _ = await asyncio.wait_for(process.communicate(), 60)
@@ -69,10 +73,11 @@ async def test_rolling_upgrade_with_leases_watches_and_transactions(tmp_path):
             await load.stop()
             await load.check()
         assert not load.outcomes.errors, load.outcomes.errors[:3]
+        await check_protected(cluster)
         await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
 
         await cluster["n3"].stop()
-        for node, refusal in [(cluster["n3"], "has format 5"), (cluster.joining("n4"), "0.4.0 or later")]:
+        for node, refusal in [(cluster["n3"], f"has format {FORMAT_VERSION}"), (cluster.joining("n4"), NEWER)]:
             node.surroundings = old
             await node.start()
             assert await node.ended(60) != 0
@@ -94,9 +99,10 @@ async def test_a_directory_keeps_its_history_ttls_leases_and_snapshots(tmp_path,
             await kv.put("k", "newer")
             assert [(await watch.next(30)).value for _ in range(2)] == [b"new", b"newer"]
             assert await view.get("k") == await kv.get("k", revision=first) == b"old"
+        await check_protected(cluster)
         assert await kv.ttl("timed") > 0
         assert (await kv.lease_info(lease, keys=True)).keys == [b"leased"]
-        assert directory_format(tmp_path / "n1") == 5
+        assert directory_format(tmp_path / "n1") == FORMAT_VERSION
 
 
 async def test_backups_move_in_both_directions(tmp_path, monkeypatch):

@@ -78,6 +78,17 @@ async def risen(cluster: ProcessCluster, version=__version__) -> bool:
     return all(row is not None and row["cluster_version"] == version for row in rows)
 
 
+async def check_protected(cluster: ProcessCluster, *names: str) -> None:
+    """The nodes list their old records in the inventory, and a full scrub finds nothing wrong."""
+
+    async def scrubbed() -> bool:
+        disks = [(await cluster.get(name, "/v1/status") or {}).get("disk") for name in names or cluster.nodes]
+        assert not any(disk and disk["findings"] for disk in disks), disks
+        return all(disk and disk["scrub"]["protected"] and disk["scrub"]["finished_ms"] for disk in disks)
+
+    await until(scrubbed, seconds=120)
+
+
 @pytest.mark.slow
 async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     old = program_of(RELEASE_0_1, tmp_path)
@@ -111,6 +122,7 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
         members = await cluster.get("n1", "/v1/members")
         await load.stop()
         await load.check()
+        await check_protected(cluster)
         slowest = max(ended - begun for begun, ended in load.writes)
     print(
         f"risen after {waited:.1f} s; {len(load.writes)} writes, slowest {slowest:.2f} s; "
@@ -145,6 +157,7 @@ async def test_release_0_2_is_upgraded_node_by_node_under_load(tmp_path: Path, k
         await until(lambda: risen(cluster))
         await load.stop()
         await load.check()
+        await check_protected(cluster)
         assert load.writes
     assert not load.outcomes.errors, load.outcomes.errors[:3]
     assert max(ended - begun for begun, ended in load.writes) < CLIENT_SECONDS
@@ -164,4 +177,6 @@ async def test_every_directory_format_opens_whole(tmp_path: Path, commit: str) -
             await kv.put_many(expected)
             await replace_program(cluster, "n1", {}, kill=kill)
             assert (await status(cluster, "n1"))["version"] == __version__
+            assert {item.key: item.value async for item in kv.scan()} == expected
+            await check_protected(cluster)
             assert {item.key: item.value async for item in kv.scan()} == expected
