@@ -129,7 +129,7 @@ async def test_node_with_a_cut_file_replaces_itself(tmp_path: Path, part: str) -
         async with cluster.client() as kv:
             written = await _write(kv, b"before", count=400)
         await cluster["n2"].stop()  # flushed, so that both files have something to lose
-        truncate(cluster["n2"].data / part / "data.mdb", 0.5)
+        truncate(cluster["n2"].data / part / "data.mdb", 0.0)  # more would allow a repair in place
         await cluster.start("n2")
         await cluster.wait_ready()
         assert len(list(cluster["n2"].data.glob(f"lost-*/{part}/data.mdb"))) == 1, "the lost one is kept"

@@ -186,10 +186,11 @@ async def test_first_node_finishes_an_interrupted_replacement(monkeypatch: pytes
         (directory / LOG_FILE).unlink()  # lost again before it has joined
         node = await cluster.start("n1")
         assert node.admin.status()["cluster_id"] == cluster_id
+        assert copy in copies(directory)
+        assert len(copies(directory)) == 2
         await replicated(cluster)
         await cluster.kill("n2")
         await check(cluster)
-        assert copy.exists()
 
 
 async def test_single_node_keeps_its_files() -> None:
