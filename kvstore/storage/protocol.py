@@ -322,9 +322,9 @@ class StateStore(Protocol):
         """Make the active table the frozen one, at once, for all shards. Not while flushing."""
 
     def take_damaged(self) -> list[bytes]:
-        """Return and clear the full keys whose previous records a flush found damaged.
+        """Return and clear the full keys whose blind puts a flush could not resolve.
 
-        Those that had a blind put cannot be read until they are written again.
+        Their previous records were damaged, so they cannot be read until they are written again.
         """
 
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:

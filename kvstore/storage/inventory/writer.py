@@ -7,21 +7,19 @@ Invariant: a key is in at most one open block, and a stored block is read only i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
 import lmdb
 
 from kvstore.storage import records
-from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX, END, Block, Commit, Layout, checksum
+from kvstore.storage.inventory.blocks import END, Block, Commit, Layout, Pair, checksum
 from kvstore.storage.inventory.reader import Reader, last_commit
-from kvstore.storage.keys import LONG
 from kvstore.storage.lmdb_env import ends_in_file, grow_map
 
-OPEN_BLOCKS_MAX = 16  # a job writes in key order, but to several ranges in turn: a long key alone has nine
+OPEN_BLOCKS_MAX = 10  # a job writes in key order, but to several ranges in turn: a long key alone has nine
 OPEN_KEYS_MAX = 1_024  # an open block with more is stored, and thereby divided
-_LONG = LONG[0]
 _NO_BLOCK = Block.empty(b"", b"")
 
 
@@ -72,15 +70,26 @@ class Writer(Reader):
     def put(self, key: bytes, raw: bytes) -> None:
         self.txn.put(key, raw)
         self.changed = True
+        self._list(key, checksum(key, raw))
+
+    def put_sealed(self, pairs: Sequence[Pair]) -> None:
+        """`put` for many records that end with their checksum (`is_sealed`). It is fastest if they are in order."""
+        self.txn.cursor().putmulti(pairs)
+        self.changed |= bool(pairs)
         block = self._current
-        if not block.low <= key < block.high:
-            if key >= self.listed_to:
-                return
+        for key, raw in pairs:
+            if block.low <= key < block.high and len(block.keys) < OPEN_KEYS_MAX:
+                block.put(key, raw[-4:])
+            else:
+                self._list(key, raw[-4:])
+                block = self._current
+
+    def _list(self, key: bytes, value: bytes) -> None:
+        if key < self.listed_to:
             block = self._block_of(key)
-        plain = len(raw) >= 4 and len(key) <= BOUND_BYTES_MAX and key[0] != _LONG  # `checksum`, without the calls
-        block.put(key, raw[-4:] if plain else checksum(key, raw))
-        if len(block.keys) > OPEN_KEYS_MAX:
-            self._close(block)
+            block.put(key, value)
+            if len(block.keys) > OPEN_KEYS_MAX:
+                self._close(block)
 
     def delete(self, key: bytes) -> None:
         self.changed |= self.txn.delete(key)
@@ -89,8 +98,7 @@ class Writer(Reader):
 
     def mark_damaged(self, key: bytes) -> None:
         """Make the key's record disagree with the inventory until it is written again."""
-        if key < self.listed_to:
-            self._block_of(key).put(key, bytes(4))
+        self._list(key, bytes(4))
 
     def some_keys(self, low: bytes, high: bytes, count: int) -> list[bytes]:
         """The first keys of [low, high) that LMDB or the inventory has, whether or not they agree."""
@@ -105,19 +113,13 @@ class Writer(Reader):
         self._current.changed = self._current.shrunk = True
         for start, end in self.layout.around(low, high):
             for key, raw in self.stored(start, end):
-                block = self._block_of(key)
-                block.put(key, checksum(key, raw))
-                if len(block.keys) > OPEN_KEYS_MAX:
-                    self._close(block)
+                self._list(key, checksum(key, raw))
                 checkpoint()
 
     # -- open blocks
 
     def _block_before(self, bound: bytes) -> Block:
-        block = self._current
-        if block.low < bound <= block.high:
-            return block
-        for block in self._open:
+        for block in reversed(self._open):
             if block.low < bound <= block.high:
                 self._current = block
                 return block

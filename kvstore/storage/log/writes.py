@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 
 import msgspec
 
@@ -120,10 +121,9 @@ def _apply(txn: Writer, write: GroupWrite, sweeps: dict[int, Sweep], checkpoint:
         txn.delete(log_key(group, LogKind.HARD_STATE))
         return
     pairs = zip(entry_keys(group, head.first, head.first + len(write.records)), write.records, strict=True)
-    for number, (key, record) in enumerate(pairs, 1):
-        txn.put(key, record)
-        if not number % STEP_PUTS:
-            checkpoint()
+    while some := list(islice(pairs, STEP_PUTS)):
+        txn.put_sealed(some)
+        checkpoint()
     if head.hard_state is not None:
         key = log_key(group, LogKind.HARD_STATE)
         txn.put(key, records.encode_struct(key, head.hard_state))

@@ -111,7 +111,7 @@ class FlushJob:
 
     def _changed(self, txn: Writer) -> Iterator[list[Stored]]:
         """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""
-        data, grown = self.table.data, self._grown
+        data, grown, unverified = self.table.data, self._grown, txn.txn.get
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
         start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
         some: list[Stored] = []
@@ -123,14 +123,20 @@ class FlushJob:
                 while key >= end:
                     start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
                 stored = DATA + key
-                try:
-                    old = txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
-                    raw = self._settled(key, stored, old)
-                except FileDamaged:
-                    raise
-                except DamagedRecord:
-                    self._replace_damaged(txn, key, stored)
-                    continue
+                place = stored if len(stored) <= HEAD_BYTES else locate(stored)
+                record = data[key]
+                if type(record) is BlindPut:
+                    try:
+                        old = txn.get(place)
+                        record = data[key] = record.on(None if old is None else records.decode_data(stored, old))
+                    except FileDamaged:
+                        raise
+                    except DamagedRecord:
+                        self._store_unresolved(txn, key, record)
+                        continue
+                else:
+                    old = unverified(place)  # only its size matters
+                raw = None if record is None else records.encode_data(stored, record)
                 if key >= start:
                     grown[group] += records.data_bytes(key, raw) - records.data_bytes(key, old)
                 some.append((stored, raw))
@@ -139,27 +145,16 @@ class FlushJob:
                     some = []
         yield some
 
-    def _settled(self, key: bytes, stored: bytes, old: bytes | None) -> bytes | None:
-        """Encode the key's record. Raises DamagedRecord if it is a blind put over a corrupt record."""
-        record = self.table.data[key]
-        if type(record) is BlindPut:
-            record = self.table.data[key] = record.on(None if old is None else records.decode_data(stored, old))
-        return None if record is None else records.encode_data(stored, record)
+    def _store_unresolved(self, txn: Writer, key: bytes, put: BlindPut) -> None:
+        """Store a blind put as a damaged record, since its version depends on one that cannot be read.
 
-    def _replace_damaged(self, txn: Writer, key: bytes, stored: bytes) -> None:
-        """Write a change whose previous record is damaged. That record must go: a later repair of the file could find
-        it intact, and it would then hide the change.
-
-        A blind put lacks its version without it, so the value is stored as a damaged record.
+        That record must go: a later repair of the file could find it intact, and it would then hide the put.
         """
         self.damaged.append(without_plane(key))
-        held = self.table.data[key]
-        if type(held) is BlindPut:
-            raw = records.encode_data(stored, held.on(None))
-            long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
-            txn.mark_damaged(locate(stored))
-        else:
-            _put_all(txn, [(stored, self._settled(key, stored, None))])
+        stored = DATA + key
+        raw = records.encode_data(stored, put.on(None))
+        long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
+        txn.mark_damaged(locate(stored))
 
     def _write_run(self, txn: Writer, checkpoint: Callable[[], None]) -> None:
         part: list[Stored] = []
@@ -222,14 +217,16 @@ def _settle_some(txn: Writer, count: int, checkpoint: Callable[[], None]) -> boo
 
 
 def _put_all(txn: Writer, changes: Sequence[Stored]) -> None:
-    put = txn.put
+    """The keys are distinct, so their order does not matter."""
+    plain: list[tuple[bytes, bytes]] = []
     for stored, raw in changes:
         if raw is None:
             long_keys.delete(txn, stored)
         elif len(stored) <= HEAD_BYTES:
-            put(stored, raw)
+            plain.append((stored, raw))
         else:
             long_keys.put(txn, stored, raw)
+    txn.put_sealed(plain)
 
 
 def _write_sessions(
