@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-_REPAIRED = ("rebuilt", "removed", "rewritten", "replaced")
+_REPAIRED = ("rebuilt", "removed", "rewritten", "cleared", "replaced")
 
 
 class ScrubWatch:

@@ -23,12 +23,13 @@ NO_SHARD = 0
 
 
 class Repair(StrEnum):
-    WAITING = "waiting"  # for another replica to lead the shard
+    WAITING = "waiting"  # for another replica to lead the shard with an intact copy
     REBUILDING = "rebuilding"  # the replica is receiving its data again
     NO_COPY = "no_copy"  # the shard has no other voter, so only a backup can help
     REBUILT = "rebuilt"  # the replica has received its data and votes again
     REMOVED = "removed"  # the damaged replica has left the node
-    REWRITTEN = "rewritten"  # the file was written again from its intact records, or no longer needs the damaged ones
+    REWRITTEN = "rewritten"  # the file was written again from its intact records
+    CLEARED = "cleared"  # the shard no longer needs the damaged records, such as compacted log entries
     REPLACED = "replaced"  # the directory was set aside, and the node joined as a new member
 
     @property

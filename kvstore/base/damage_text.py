@@ -12,12 +12,13 @@ from kvstore.base.damage import NO_SHARD, Repair
 RECENT_MS = 3 * 86_400_000  # how long repaired damage is reported; enough to outlast a weekend
 
 _REPAIRS: Mapping[str, str] = {
-    Repair.WAITING: "the replica waits for another one to lead",
+    Repair.WAITING: "the replica waits for an intact one to lead",
     Repair.REBUILDING: "the replica is being rebuilt",
     Repair.NO_COPY: "there is no other replica, so only a backup can help",
     Repair.REBUILT: "the replica was rebuilt",
     Repair.REMOVED: "the replica was removed from the node",
     Repair.REWRITTEN: "the file was rewritten from its intact records",
+    Repair.CLEARED: "the damaged records are no longer needed",
     Repair.REPLACED: "the directory was set aside, and the node joined as a new member",
 }
 

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Collection
 
 from kvstore.base.damage import STATE_FILE, Finding, Repair
+from kvstore.base.damage_text import repair_text
 from kvstore.base.errors import DamagedRecord
 from kvstore.host.core import HostCore
 from kvstore.host.lifecycle import Lifecycle
@@ -176,7 +177,7 @@ class Repairs:
             repair = self._repair_of(finding)
             if repair != finding.repair:
                 log = logger.error if repair == Repair.NO_COPY else logger.warning
-                log("group %d: repair of %s: %s", finding.shard, finding.file, _EXPLANATIONS[repair])
+                log("group %d: damage in %s: %s", finding.shard, finding.file, repair_text(repair))
                 health.advance(finding, repair)
         if not health.unrepaired():
             self._is_following = False
@@ -195,18 +196,7 @@ class Repairs:
             return Repair.NO_COPY if _is_only_voter(replica) else Repair.WAITING if waits else Repair.REBUILDING
         if group in self._bad_entries:
             return Repair.WAITING
-        rebuilt = finding.repair == Repair.REBUILDING
-        return Repair.REBUILT if rebuilt else Repair.REWRITTEN
-
-
-_EXPLANATIONS = {
-    Repair.WAITING: "waiting for another replica to lead with an intact copy",
-    Repair.REBUILDING: "receiving the data from the leader",
-    Repair.NO_COPY: "the shard has no other copy. Its data is kept; restore it from a backup (`kvctl restore`)",
-    Repair.REBUILT: "the replica is complete again",
-    Repair.REMOVED: "the replica has left this node",
-    Repair.REWRITTEN: "the damaged records are no longer needed",
-}
+        return Repair.REBUILT if finding.repair == Repair.REBUILDING else Repair.CLEARED
 
 
 def _is_only_voter(replica: Replica) -> bool:

@@ -102,7 +102,8 @@ async def test_damage_of_the_only_replica_destroys_nothing_else(tmp_path: Path) 
         row = await cluster.replica("n1")
         assert row is not None
         assert row["role"] == "failed"
-        assert "marked" in row["problem"]
+        (finding,) = (await cluster.get("n1", "/v1/status"))["disk"]["findings"]
+        assert "marked" in finding["detail"] and finding["repair"] == "no_copy"
         assert await cluster.get("n1", "/healthz") is not None
         await cluster.kill("n1")
         await cluster.start("n1")

@@ -17,9 +17,11 @@ import pytest
 from kvstore.base.errors import DiskFull, Unavailable
 from kvstore.base.limits import KIB, MIB
 from kvstore.storage import defrag
+from kvstore.storage.defrag import CopyDamaged
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.lmdb_env import COPY_FILE
-from kvstore.storage.protocol import LogWrite, NodeIdentity, ShardChange, nobody_waits
+from kvstore.storage.protocol import LogWrite, NodeIdentity, Record, ShardChange, nobody_waits
+from kvstore.storage.state.store import LmdbStateStore
 from tests.storage.backends import LmdbBackend, durable, entries, image
 from tests.storage.conformance.test_state_store import END, START, flush, key, record, scan_all
 
@@ -156,3 +158,23 @@ async def test_another_process_has_the_file_open(disk) -> None:
         assert scan_all(store) == KEPT
     finally:
         await reader.communicate(b"\n")
+
+
+@pytest.mark.parametrize("harm", ["value", "count"])
+async def test_a_damaged_file_is_not_replaced_by_its_copy(tmp_path: Path, harm: str) -> None:
+    """LMDB copies a page as it is, and the count of records in the meta page with it."""
+    store = LmdbStateStore(tmp_path, loop=asyncio.get_running_loop(), on_fatal=pytest.fail, map_bytes=64 * MIB)
+    for number in range(200):
+        store.put(b"k%03d" % number, Record(b"value<%03d>" % number, 1, 1, 1))
+    store.freeze()
+    await durable(lambda done: store.write_frozen({}, done))
+    path = tmp_path / "data.mdb"
+    at = path.read_bytes().index(b"value<100>")
+    with path.open("r+b") as file:
+        file.seek(at if harm == "value" else at - at % 4_096 + 12)
+        file.write(b"\x20")
+    inode = path.stat().st_ino
+    with pytest.raises(CopyDamaged):
+        await store.defragment()
+    store.close()
+    assert path.stat().st_ino == inode and not (tmp_path / "data.mdb.defrag").exists()
