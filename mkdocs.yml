@@ -70,6 +70,7 @@ nav:
       - etcd-migration.md
       - alerts.md
       - failures.md
+      - disk-damage.md
       - consistency-check.md
       - recovery.md
   - Reference:

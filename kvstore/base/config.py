@@ -110,7 +110,7 @@ class NodeConfig:
     reserve_bytes: int = DISK_RESERVE_BYTES  # ballast file, released when the disk fills; 0 = none
     flush_interval_ms: int = 5_000
     consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
-    scrub_seconds: float = 86_400  # between the starts of two passes; 0 = no periodic scrub
+    scrub_seconds: float = 86_400  # the pause between two passes; 0 = no periodic scrub
     scrub_bytes_per_second: int = 4 * MIB  # so a pass over large files can take longer than the interval
     slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
     start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import errno
 import os
 import random
@@ -169,10 +170,10 @@ async def test_a_damaged_file_is_not_replaced_by_its_copy(tmp_path: Path, harm: 
     store.freeze()
     await durable(lambda done: store.write_frozen({}, done))
     path = tmp_path / "data.mdb"
-    at = path.read_bytes().index(b"value<100>")
     with path.open("r+b") as file:
-        file.seek(at if harm == "value" else at - at % 4_096 + 12)
-        file.write(b"\x20")
+        for at in [found.start() for found in re.finditer(b"value<100>", file.read())]:
+            file.seek(at if harm == "value" else at - at % 4_096 + 12)
+            file.write(b"\x20")
     inode = path.stat().st_ino
     with pytest.raises(CopyDamaged):
         await store.defragment()
