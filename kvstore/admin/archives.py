@@ -21,7 +21,6 @@ from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.archives import ARCHIVES_MAX, ArchiveReport, archive_key, describe, read_archives, updated
 from kvstore.operations import Delete, Put
-from kvstore.replica.direct_reads import report_damage
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
@@ -79,7 +78,7 @@ class ArchiveAdmin:
         try:
             rows = self._rows(meta.state)
         except DamagedRecord as error:
-            report_damage(meta, error)
+            meta.report_damage(error)
             return {}
         cuts = [(one["name"], one["age_seconds"], row["age_limit_seconds"]) for row in rows for one in row["keyspaces"]]
         return {name: figures[field] for name, *figures in sorted(cuts, key=lambda cut: cut[1] / cut[2])}

@@ -8,7 +8,6 @@ Called by: router (which owns the instance), admin.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping, Set
 
 from kvstore.base.errors import DamagedRecord, KVError, NotFound, Unavailable
@@ -16,7 +15,6 @@ from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
 from kvstore.meta.keyspace_tombstones import read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.meta.policy import policy_version
-from kvstore.replica.direct_reads import report_damage
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
@@ -52,8 +50,7 @@ class Keyspaces:
                 self.learn(numbers_of(read_keyspaces(state)))
             except DamagedRecord as error:
                 self._damaged, self.certain = state, False
-                # Routes are looked up in the middle of apply, where the replica cannot be stopped.
-                asyncio.get_running_loop().call_soon(report_damage, meta, error)
+                meta.report_damage(error)  # it cannot be stopped here: routes are looked up in the middle of apply
                 return self._numbers
             self._seen, self._damaged = (state, state.revision), None
         if not self.certain and meta is not None and meta.leads is not None:

@@ -20,7 +20,7 @@ from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX, KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.execution.split_point import record_sizes
-from kvstore.replica.direct_reads import reading, report_damage
+from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import may_split
 from kvstore.state.shard import ShardState
@@ -72,7 +72,7 @@ class LargeGroups:
         try:
             name = _only_group(replica.environment.state_store, state.descriptor)
         except DamagedRecord as error:
-            report_damage(replica, error)
+            replica.report_damage(error)
             return None
         if name is not None:
             return LargeGroup(name[:KEY_BYTES_MAX], state.data_bytes)
@@ -100,7 +100,7 @@ class LargeGroups:
             return
         descriptor, data_bytes, revision = state.descriptor, state.data_bytes, state.revision
         try:
-            with reading(replica):
+            with reading(replica, background=True):
                 alone = _only_group(store, descriptor) is not None
                 largest = None if alone else await _largest_group(store, descriptor)
         except ReplicaStopped:

@@ -4,7 +4,8 @@ Opening a directory replays its journal, truncates a damaged log and rewrites a 
 opened instead, which then holds what `stopped_node` will find.
 
 Invariant: the directory stays locked for as long as its copy is in use.
-Invariant: without room for a copy, the directory itself is opened. It then changes as it would when the node starts.
+Invariant: without room for a copy, the directory itself is opened, but only if its files are intact. It then changes
+           as it would when the node starts.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.recovery.survey import NotUsable, StoppedNode, require_data_directory, stopped_node
 
-STORES = ("log", "state")
 SPARE_BYTES = 64 * MIB  # for replaying the journal
 
 
@@ -35,19 +35,25 @@ async def inspected_node(path: Path, warn: Callable[[str], None]) -> AsyncIterat
             node = await stack.enter_async_context(stopped_node(copy))
         except NotUsable as error:
             raise NotUsable(str(error).replace(str(copy), str(path))) from None
+        for problem in node.rewritten:
+            warn(f"{problem}; `kvctl recover apply` will rewrite the file from its intact records")
         yield dataclasses.replace(node, path=path)
 
 
 @contextlib.contextmanager
 def _copied(path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
     """The directory to open: a copy if it fits, or else `path`."""
-    from kvstore.storage.directory import FORMAT, lock_directory  # needs POSIX
+    # Storage needs POSIX; the rest of kvctl must load without it.
+    from kvstore.storage.directory import LOG, OWN_FILES, STATE, lock_directory
+    from kvstore.storage.file_check import DAMAGED_FILE, check_file
 
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, lock_directory(path))
-            files = [path / FORMAT, *(one for store in STORES for one in (path / store).glob("*") if one.is_file())]
-            needed = sum(one.stat().st_size for one in files) + SPARE_BYTES
+            files = [one for name in OWN_FILES for one in (path / name, *(path / name).glob("*"))]
+            files = [one for one in files if one.is_file() and one.name != DAMAGED_FILE]
+            sizes = [one.stat().st_size for one in files]
+            needed = sum(sizes) + max(sizes) + SPARE_BYTES  # a file may have to be rewritten
             if shutil.disk_usage(tempfile.gettempdir()).free >= needed:
                 opened = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvctl-recover-")))
                 for file in files:
@@ -55,11 +61,13 @@ def _copied(path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
                     shutil.copyfile(file, target)
             else:
                 remedy = f"set TMPDIR to a directory with {needed // MIB + 1:,} MiB free"
+                if problems := check_file(path / LOG) or check_file(path / STATE):
+                    raise NotUsable(f"{path}: {problems[0]}; a damaged directory is inspected in a copy: {remedy}")
                 warn(f"{path} is opened in place, as when the node starts; to work on a copy, {remedy}")
                 opened = path
                 stack.close()  # `stopped_node` takes the lock
         except StartRefused as error:
             raise NotUsable(str(error)) from None
         except OSError as error:
-            raise NotUsable(f"{path} cannot be copied for inspection: {error}") from None
+            raise NotUsable(f"{path} cannot be inspected: {error}") from None
         yield opened

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.base.errors import DamagedRecord, StartRefused
+from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import LMDB_MAP_BYTES, MIB
 from kvstore.base.shards import ShardDescriptor
@@ -93,6 +93,7 @@ class StoppedNode:
     log: LmdbLogStore
     state: LmdbStateStore
     failed: asyncio.Future[BaseException]  # resolves if a write fails
+    rewritten: tuple[str, ...] = ()  # for each file that was rewritten, what was wrong with it
 
 
 def require_data_directory(path: Path) -> None:
@@ -102,7 +103,10 @@ def require_data_directory(path: Path) -> None:
 
 @contextlib.asynccontextmanager
 async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
-    """Open and lock a data directory. Raises NotUsable."""
+    """Open and lock a data directory. Raises NotUsable.
+
+    Every page is checked before LMDB reads it, and a file with a damaged structure is rewritten.
+    """
     # Storage needs POSIX; the rest of kvctl must load without it.
     from kvstore.storage.directory import DataDirectory
     from kvstore.storage.log.store import LmdbLogStore
@@ -118,18 +122,19 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
 
     with contextlib.ExitStack() as stack:
         try:
-            directory = DataDirectory.open(path, map_bytes=LMDB_MAP_BYTES)
+            directory = DataDirectory.open(path, map_bytes=LMDB_MAP_BYTES, verify=True)
             stack.callback(directory.close)
             log = LmdbLogStore.open_in(directory, loop=loop, on_fatal=on_fatal)
             stack.callback(log.close)
             state = LmdbStateStore.open_in(directory, loop=loop, on_fatal=on_fatal)
             stack.callback(state.close)
             identity = log.node_identity()
-        except (StartRefused, DirectoryLost) as error:
+        except (StartRefused, StorageFault) as error:
             raise NotUsable(str(error)) from None
         if identity is None or not identity.cluster:
             raise NotUsable(f"{path} belongs to a node that never joined a cluster")
-        yield StoppedNode(path, identity, log, state, failed)
+        rewritten = tuple(f"{one.file}: {one.reason}" for one in directory.rewrites)
+        yield StoppedNode(path, identity, log, state, failed, rewritten)
 
 
 def survey(node: StoppedNode) -> NodeSurvey:

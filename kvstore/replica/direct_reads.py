@@ -3,7 +3,7 @@
 Callers' reads take read_path.py instead.
 
 Invariant: such a read never continues with a default or a partial result. It fails with UNAVAILABLE, which its caller
-           retries on another replica, and this replica stops so that it is rebuilt.
+           retries on another replica, and this replica is reported so that it is rebuilt.
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ from kvstore.base.errors import DamagedRecord, ReplicaStopped
 from kvstore.replica.replica import Replica
 
 
-def report_damage(replica: Replica, error: DamagedRecord) -> ReplicaStopped:
-    """Stop the replica, unless it has stopped already, and return the error for the reader. Not for use in apply."""
+def stop_damaged(replica: Replica, error: DamagedRecord) -> None:
+    """Stop the replica, unless it has stopped already. Not for use in apply."""
     if not replica.failed:
         replica.mark_corrupt(error)
-    return _stopped(replica)
 
 
 @contextmanager
-def reading(replica: Replica) -> Iterator[None]:
-    """Raises ReplicaStopped if the block meets damage.
+def reading(replica: Replica, *, background: bool = False) -> Iterator[None]:
+    """Raises ReplicaStopped if the block meets damage. In the `background`, the replica serves on until another leads.
 
     The block may await. If the replica's range changes meanwhile, the damage may belong to a neighbour, so it is left
     to the next reader.
@@ -35,10 +34,9 @@ def reading(replica: Replica) -> Iterator[None]:
         yield
     except DamagedRecord as error:
         if state is not None and replica.state is state and state.descriptor.version == version:
-            raise report_damage(replica, error) from None
-        raise _stopped(replica) from None
-
-
-def _stopped(replica: Replica) -> ReplicaStopped:
-    """The cause is left out: it may quote a key that the caller has no access to."""
-    return ReplicaStopped(f"this node's copy of shard {replica.group} is damaged; try another node")
+            if background:
+                replica.report_damage(error)
+            else:
+                stop_damaged(replica, error)
+        # The cause is left out: it may quote a key that the caller has no access to.
+        raise ReplicaStopped(f"this node's copy of shard {replica.group} is damaged; try another node") from None

@@ -1,19 +1,29 @@
 """Damages the state files of an in-process cluster, and waits for the repair."""
 
 import json
+import mmap
 import os
 import re
 import urllib.request
+
+import msgspec
 
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import on_loop
 
 SETTINGS = {"flush_interval_ms": 3_600_000}  # no flush moves a page while a test edits the file
+PAGE = mmap.PAGESIZE
+FLAGS_AT, LOWER_AT, HEADER_BYTES, LEAF = 10, 12, 16, 2  # of an LMDB page
 
 
 def marker():
     """A value that occurs nowhere else in a file."""
     return os.urandom(12).hex().encode()
+
+
+def in_record(keyspace):
+    """The name as its record's value holds it. The key is in the inventory too, whose damage restarts the node."""
+    return msgspec.msgpack.encode(keyspace)
 
 
 def flip(directory, text):
@@ -23,6 +33,26 @@ def flip(directory, text):
         assert places, f"{text!r} is not in the file"
         for place in places:
             os.pwrite(file.fileno(), bytes([text[-1] ^ 1]), place)
+
+
+def damage_pages(directory, text, change):
+    """Apply `change` to every leaf page of the state file that holds the text."""
+    with (directory / "state" / "data.mdb").open("r+b") as file:
+        data = file.read()
+        starts = {found.start() // PAGE * PAGE for found in re.finditer(re.escape(text), data)}
+        leaves = [start for start in starts if data[start + FLAGS_AT] == LEAF]
+        assert leaves, f"{text!r} is in no leaf page"
+        for start in leaves:
+            os.pwrite(file.fileno(), change(data[start : start + PAGE]), start)
+
+
+def zeroed(page):
+    return bytes(len(page))
+
+
+def emptied(page):
+    """The header counts only the first record, so LMDB skips the others without an error."""
+    return page[:LOWER_AT] + (HEADER_BYTES + 2).to_bytes(2, "little") + page[LOWER_AT + 2 :]
 
 
 def flush(cluster, shard):

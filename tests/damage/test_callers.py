@@ -10,7 +10,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token, origin_of
 from kvstore.client import SyncClient
-from tests.damage.disks import Damage, follower, marker, new_keyspace, rest, shard_of
+from tests.damage.disks import Damage, follower, in_record, marker, new_keyspace, rest, shard_of
 from tests.etcd.clients import GrpcClient
 
 pytestmark = pytest.mark.slow
@@ -180,12 +180,12 @@ def test_a_split_point_and_a_transaction_across_shards_come_from_the_next_leader
 def test_damaged_cluster_records_are_read_on_the_next_leader(cluster):
     keyspace, _ = new_keyspace(cluster)
     leader = cluster.leader(META_SHARD)
-    with Damage(cluster, leader, META_SHARD, keyspace.encode()):
+    with Damage(cluster, leader, META_SHARD, in_record(keyspace)):
         assert keyspace in [row["name"] for row in json.loads(rest(cluster, leader, "GET", "keyspaces"))]
 
 
 def test_a_follower_reports_damaged_keyspace_records(cluster):
     keyspace, _ = new_keyspace(cluster)
-    with Damage(cluster, name := follower(cluster, META_SHARD), META_SHARD, keyspace.encode()):
+    with Damage(cluster, name := follower(cluster, META_SHARD), META_SHARD, in_record(keyspace)):
         later, _ = new_keyspace(cluster)
         rest(cluster, name, "PUT", f"kv/{later}/key", b"value")

@@ -2,6 +2,8 @@
 
 import hashlib
 import json
+import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +12,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, wait_members
-from tests.damage.disks import SETTINGS, flip, flush, marker, rest
+from tests.damage.disks import SETTINGS, damage_pages, emptied, flip, flush, in_record, marker, rest, zeroed
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +39,15 @@ def replica_on(cluster, name):
     return cluster.nodes[name].host.core.replicas.get(SHARD)
 
 
+def wait_replicated(cluster, keeper):
+    def voters():
+        (row,) = [row for row in json.loads(rest(cluster, keeper, "GET", "shards")) if row["id"] == SHARD]
+        return sum(one["role"] == "voter" for one in row["replicas"])
+
+    eventually(lambda: voters() == 3)
+    eventually(lambda: Kvctl(endpoints_of(cluster))("check", exit_code=None).exit_code == 0)
+
+
 def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
     data = {b"%03d" % number: marker() for number in range(200)}
     with ThreadedCluster(3, data=tmp_path, **SETTINGS) as cluster:
@@ -46,15 +57,15 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
             kv.put_many(data)
             flush(cluster, SHARD)
             leader = cluster.leader(SHARD)
-            emptied, intact = sorted(set(NAMES) - {leader})
+            dropped, intact = sorted(set(NAMES) - {leader})
 
             async def send_no_snapshots(local):
                 local.nodes[leader].host.snapshots.send = lambda *_: None
 
             on_loop(cluster, send_no_snapshots)
-            flip(tmp_path / emptied, data[b"010"])
-            assert rest(cluster, emptied, "GET", "kv/default/010?consistency=stale") == data[b"010"]
-            eventually(lambda: (replica := replica_on(cluster, emptied)) and replica.state is None)
+            flip(tmp_path / dropped, data[b"010"])
+            assert rest(cluster, dropped, "GET", "kv/default/010?consistency=stale") == data[b"010"]
+            eventually(lambda: (replica := replica_on(cluster, dropped)) and replica.state is None)
             flip(tmp_path / leader, data[b"150"])
             with pytest.raises(KVError):
                 kv.get(b"150", timeout=3)
@@ -67,7 +78,7 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
         plan = str(tmp_path / "plan.json")
         summary = kvctl("recover", "plan", *files, "--out", plan).stdout
         assert f"shard 2: recovers from {intact} alone" in summary
-        assert all(f"the replica on {name} is DAMAGED" in summary for name in (leader, emptied))
+        assert all(f"the replica on {name} is DAMAGED" in summary for name in (leader, dropped))
         for name in NAMES:
             kvctl("recover", "apply", str(tmp_path / name), "--plan", plan, "--dry-run")
         assert digests(tmp_path) == before
@@ -79,13 +90,7 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
         cluster.wait_ready()
         with cluster.sync_client(timeout=30) as kv:
             assert {item.key: item.value for item in kv.scan()} == data
-
-        def voters():
-            (row,) = [row for row in json.loads(rest(cluster, intact, "GET", "shards")) if row["id"] == SHARD]
-            return sum(one["role"] == "voter" for one in row["replicas"])
-
-        eventually(lambda: voters() == 3)
-        eventually(lambda: Kvctl(endpoints_of(cluster))("check", exit_code=None).exit_code == 0)
+        wait_replicated(cluster, intact)
 
 
 def test_damage_anywhere_in_a_replica_disqualifies_it(tmp_path):
@@ -102,7 +107,7 @@ def test_damage_anywhere_in_a_replica_disqualifies_it(tmp_path):
     plan = str(tmp_path / "plan.json")
 
     flip(tmp_path / "n1", replaced)  # in history only
-    flip(tmp_path / "n1", keyspace.encode())
+    flip(tmp_path / "n1", in_record(keyspace))
     files, _ = surveyed(tmp_path)
     shards = kvctl.json("recover", "plan", *files, "--out", plan)["shards"]
     assert [(one["group"], one["keeper"]) for one in shards if one["corrupt"]] == [(META_SHARD, ""), (SHARD, "")]
@@ -120,3 +125,37 @@ def test_damage_anywhere_in_a_replica_disqualifies_it(tmp_path):
     refused = kvctl("recover", "plan", *files, "--out", plan, exit_code=1)
     assert "shard 2 has only damaged copies (n1: " in refused.stderr
     assert "kvctl restore" in refused.stderr
+
+
+def test_damaged_pages_are_found_without_changing_them(tmp_path, monkeypatch):
+    data = {b"%04d" % number: marker() for number in range(2_000)}
+    with ThreadedCluster(3, data=tmp_path, **SETTINGS) as cluster:
+        with cluster.sync_client(timeout=30) as kv:
+            kv.put_many(data)
+        flush(cluster, SHARD)
+        for name in NAMES:
+            cluster.stop(name)
+        with monkeypatch.context() as full:
+            full.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+            assert "opened in place" in kvctl("recover", "survey", str(tmp_path / "n2")).stderr
+        damage_pages(tmp_path / "n1", data[b"0500"], zeroed)
+        damage_pages(tmp_path / "n2", data[b"1000"], emptied)  # its records can all be saved
+        damage_pages(tmp_path / "n3", data[b"1500"], zeroed)
+        before, plan = digests(tmp_path), str(tmp_path / "plan.json")
+        files, warnings = surveyed(tmp_path)
+        assert ["shard 2 is damaged" in text for text in warnings] == [True, False, True]
+        assert all("will rewrite the file" in text for text in warnings)
+        assert "shard 2: recovers from n2 alone" in kvctl("recover", "plan", *files, "--out", plan).stdout
+        kvctl("recover", "apply", str(tmp_path / "n1"), "--plan", plan, "--dry-run")
+        with monkeypatch.context() as full:
+            full.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+            assert "set TMPDIR" in kvctl("recover", "survey", str(tmp_path / "n1"), exit_code=1).stderr
+        assert digests(tmp_path) == before
+
+        for name in NAMES:
+            kvctl("recover", "apply", str(tmp_path / name), "--plan", plan, "--yes")
+            cluster.start(name)
+        cluster.wait_ready()
+        with cluster.sync_client(timeout=30) as kv:
+            assert {item.key: item.value for item in kv.scan()} == data
+        wait_replicated(cluster, "n2")

@@ -2,13 +2,21 @@
 
 import asyncio
 
+import pytest
+
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.limits import LOCK_WAIT_MS
-from kvstore.operations import DeleteRange, Put
+from kvstore.operations import DeleteRange, Put, ReadChanges
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import Configure
 from kvstore.state.shard import ShardState
+from kvstore.storage.keys import DATA
+from kvstore.storage.planes import block_key
 from kvstore.wire.stream import Refused
+from tests.host.test_flush import flush
 from tests.replica.test_lock_waits import commit, lock, send
-from tests.replica.world import World, simulated
+from tests.replica.world import SHARD, World, simulated
+from tests.storage.test_inventory import set_stored
 
 
 def damaged(*_, **__):
@@ -39,3 +47,19 @@ async def test_a_range_delete_that_meets_damage_before_it_is_proposed_is_refused
         answer = send(leader, DeleteRange(0, b"a", b"z")).result()
         assert isinstance(answer, Refused)
         assert (answer.code, answer.definite, replica.corrupt) == (Code.UNAVAILABLE, True, True)
+
+
+@simulated
+async def test_a_history_block_that_vanished_is_not_replayed_as_a_gap():
+    async with World() as world:
+        leader = await world.leader()
+        state = leader.replica.state
+        leader.replica.maintainer.stage(state, Configure(Settings(1, history_ms=600_000, history_bytes=1 << 20)))
+        await send(leader, Put(0, b"first", b""))
+        revisions = [(await leader.put(b"k", b"%d" % number)).results[0] for number in range(3)]
+        await flush(world, leader)
+        read = [ReadChanges(0, b"", [(b"", revisions[0] - 1)], b"")]
+        assert [change.revision for change in state.read(1, read)[0].deltas[0].changes] == revisions
+        set_stored(leader.disk.state_env, DATA + block_key(SHARD, revisions[1]), None)
+        with pytest.raises(DamagedRecord):
+            state.read(1, read)
