@@ -418,6 +418,8 @@ def check_allocation(file: PageFile, meta: Meta, *, overflow: bool) -> Iterator[
                 raise BadPage(meta.free.page, "leads to an invalid list of free pages")
             previous = freed_by
             numbers = memoryview(raw).cast("Q")
+            if numbers[0] >= len(numbers):  # LMDB would take whatever follows the list for free pages
+                raise BadPage(meta.free.page, "leads to a list of free pages that is shorter than its count")
             listed = numbers[1 : 1 + numbers[0]]
             for page in listed:
                 take(page)

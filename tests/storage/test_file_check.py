@@ -10,7 +10,7 @@ from functools import partial
 import lmdb
 import pytest
 
-from jepsen.damage.blocks import Kind
+from jepsen.damage.blocks import Kind, Part
 from jepsen.damage.inject import Damager, File, Harm
 from jepsen.damage.lmdb_pages import map_pages
 from kvstore.base.errors import DamagedRecord, StartedTooEarly
@@ -101,6 +101,17 @@ def test_a_repaired_file_is_sound_and_gives_no_wrong_answer(tmp_path, kind, harm
             repaired += 1
         shutil.rmtree(work.parent)
     assert repaired, "one damaged page rarely costs the whole file"
+
+
+def test_a_list_of_free_pages_must_hold_as_many_as_it_counts(tmp_path):
+    build(tmp_path, random.Random(1))
+    path = tmp_path / "state" / DATA_FILE
+    content = bytearray(path.read_bytes())
+    page = next(page for page in map_pages(bytes(content)).pages if page.kind is Kind.FREE_LIST)
+    start = next(start for start, end in page.parts[Part.VALUE] if end - start > 8)
+    content[page.offset + start + 2] ^= 1
+    path.write_bytes(content)
+    assert "shorter than its count" in str(check_file(path.parent, shared=False))
 
 
 def _answers(folder, keys):
