@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Generic, TypeVar, cast
 
 import lmdb
 
+from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, LOG_CACHE_BYTES
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.file_check import Rewrite
@@ -174,9 +176,10 @@ class MemoryWriter(Generic[Job]):
 
     def close(self) -> None:
         if not (self._closed or self._dead or self.failed):
-            for batch in (self._in_flight, self._queue):
-                if batch:
-                    self._commit([job for job, _ in batch])
+            with self._reporting_damage():
+                for batch in (self._in_flight, self._queue):
+                    if batch:
+                        self._commit([job for job, _ in batch])
         self._closed = True
         self._disk.detach(cast("MemoryWriter[object]", self))
 
@@ -189,8 +192,17 @@ class MemoryWriter(Generic[Job]):
         try:
             if self._in_flight and not self.failed:
                 self._commit([job for job, _ in self._in_flight])
-        except PowerCut:
+        except (PowerCut, DamagedRecord):
             pass
+
+    @contextmanager
+    def _reporting_damage(self) -> Iterator[None]:
+        """As on a writer thread, a transaction that meets damage fails the store and raises nothing."""
+        try:
+            yield
+        except DamagedRecord as error:
+            self.failed = True
+            self._on_fatal(error)
 
     def _begin(self) -> None:
         self._in_flight, self._queue = self._queue, []
@@ -212,8 +224,9 @@ class MemoryWriter(Generic[Job]):
         if self._queue:
             self._begin()
         elif self._idle is not None:
-            while self._idle():
-                pass
+            with self._reporting_damage():
+                while self._idle():
+                    pass
         if self._on_commit is not None:
             self._on_commit(seconds, len(batch))
         try:
