@@ -30,7 +30,8 @@ CATALOGUE = {
     "restart": FaultSpec("Restart nodes gracefully."),
     "clock": FaultSpec("Shift a node's wall clock by up to an hour."),
     "wipe": FaultSpec("Erase a node's disk.", group="disk"),
-    "bit-flip": FaultSpec("Flip bits in log or state records.", group="disk"),
+    "bit-flip": FaultSpec("Flip a bit in a live page, or bits in simulated records.", group="disk"),
+    "bad-page": FaultSpec("Zero, misplace or revert a page, so that records vanish or reappear.", group="disk"),
     "truncate": FaultSpec("Truncate a data file.", group="disk", only="real"),
     "disk-full": FaultSpec("Fill a disk, then free the space.", group="disk"),
     "disk-over-full": FaultSpec("Fail a commit with ENOSPC; the node must exit.", group="disk", only="sim"),
@@ -59,7 +60,7 @@ CATALOGUE = {
     "lose-node": FaultSpec("Kill a node permanently, await repair, then replace it.", only="real"),
     "kill-for-ever": FaultSpec("Kill a node permanently and add a replacement.", only="sim"),
 }
-UNGROUPED = {("sim", "flapping")}
+UNGROUPED = {("sim", "flapping"), ("sim", "bad-page")}
 """Exceptions to the groups above. Adding a fault to a group would change the runs that existing seeds produce."""
 
 

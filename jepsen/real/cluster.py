@@ -134,6 +134,11 @@ class Cluster:
         self.nodes[name] = self._ever[name] = node
         return node
 
+    def add_flag(self, flag: str) -> None:
+        """Pass it to every node that starts from now on."""
+        for flags in (self._flags, *(node.flags for node in self.nodes.values())):
+            flags += [] if flag in flags else [flag]
+
     # -- life ------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:

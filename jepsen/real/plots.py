@@ -15,7 +15,7 @@ LACKING = "plots skipped: matplotlib is not installed (pip install 'kvstore[benc
 COLOURS = {Outcome.OK: "#2f5bea", Outcome.FAILED: "#98a1b0", Outcome.UNKNOWN: "#d0731c"}
 WORDS = {Outcome.OK: "answered", Outcome.FAILED: "refused", Outcome.UNKNOWN: "unknown"}
 FAMILIES = (
-    (("wipe", "bit-flip", "truncate", "disk-full", "slow-fsync", "failed-fsync", "lost-writes"), "#8a5a00"),
+    (("wipe", "bit-flip", "bad-page", "truncate", "disk-full", "slow-fsync", "failed-fsync", "lost-writes"), "#8a5a00"),
     (("kill", "pause", "restart", "clock"), "#c8243c"),
     (("partition", "flapping", "vanish", "slow", "lossy"), "#8a5fe0"),
     (("",), "#0f9488"),  # what operators do

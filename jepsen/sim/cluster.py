@@ -1,6 +1,7 @@
 """Starts, stops, kills and administers the nodes of a simulated cluster.
 
 Invariant: an unexpected exit fails the run (`crashes`). Network faults and power loss must never cause one.
+Invariant: a node that finds a damaged file is restarted. Only `Machine.damaged` says whether it was right.
 Invariant: a machine's disk and clock outlive its processes.
 """
 
@@ -21,10 +22,11 @@ from jepsen.sim.node import SimClock, SimNode
 from jepsen.sim.swarm import Swarm
 from jepsen.sim.wire import SimConnector
 from kvstore.base.config import NodeConfig, ReadMode
-from kvstore.base.errors import KVError
+from kvstore.base.errors import KVError, StartedTooEarly
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.client import Client
 from kvstore.replica.replica import Replica
+from kvstore.storage.errors import FileDamaged
 from kvstore.transport.memory import LatencyModel
 from kvstore.transport.settings import TransportSettings
 
@@ -48,7 +50,6 @@ class Forget(Enum):
     """When to remove a node's old membership, so that a new node can reuse its name."""
 
     AT_ONCE = "at once"
-    ONCE_IT_ENDS = "once it ends"
     NEVER = "never"
 
 
@@ -83,7 +84,9 @@ class SimCluster:
             loop, random.Random(rng.getrandbits(64)), self.chance, latency_model=self.latency_model, settings=settings
         )
         self.consistency_check_seconds = 2
+        self.scrub_seconds = 5.0
         self.crashes: list[str] = []
+        self._restarts: set[asyncio.Task[None]] = set()
         self.on_broken: Callable[[], None] = lambda: None  # called once the run has definitely failed
         self.machines: dict[str, Machine] = {}
         self.on_node: Callable[[str, SimNode], None] = lambda name, node: None  # called when a node starts
@@ -117,7 +120,7 @@ class SimCluster:
 
     def _boot(self, machine: Machine) -> None:
         machine.lives += 1
-        machine.gave_up = machine.stopped = False
+        machine.stopped = False
         process = machine.process = Process(self.loop, f"{machine.name}.{machine.lives}")
         machine.node = process.run(self._make_node, machine, process)
         machine.starting = process.spawn(machine.node.start(), f"start {process.name}")
@@ -138,6 +141,7 @@ class SimCluster:
             election_ms=swarm.election_ms,
             flush_interval_ms=swarm.flush_ms,
             consistency_check_seconds=self.consistency_check_seconds,
+            scrub_seconds=self.scrub_seconds,
             reserve_bytes=0,
             etcd_listen=tuple(f"127.0.0.1:{port}={keyspace}" for port, keyspace in etcd),
         )
@@ -162,19 +166,45 @@ class SimCluster:
     def _on_started(self, machine: Machine, process: Process, task: asyncio.Task[None]) -> None:
         if machine.process is not process or task.cancelled():
             return
-        if (error := task.exception()) is not None:
+        error = task.exception()
+        if machine.damaged and isinstance(error, StartedTooEarly):  # it cannot reach the cluster to replace itself
+            self._start_again(machine, process)
+        elif error is not None:
             self._on_end(machine, f"{process.name} did not start: {error!r}")
         elif machine.node is not None:
             self.on_node(machine.name, machine.node)
 
     def _on_fatal(self, machine: Machine, process: Process, fatal: asyncio.Future[BaseException]) -> None:
-        if machine.process is process and not fatal.cancelled():
+        if machine.process is not process or fatal.cancelled():
+            return
+        if isinstance(fatal.result(), FileDamaged):
+            machine.reported = machine.reported or str(fatal.result())
+            self._start_again(machine, process)
+        else:
             self._on_end(machine, f"{process.name} exited unexpectedly: {fatal.result()!r}")
+
+    def _start_again(self, machine: Machine, process: Process) -> None:
+        """Stop the node and start another, as `kvstore serve` does. A fault that ends it first also restarts it."""
+
+        async def restart() -> None:
+            if machine.process is not process:
+                return
+            try:
+                if not machine.serves:
+                    self.kill(machine.name)
+                elif not await self.stop(machine.name):
+                    return
+            except Exception as error:
+                self._crashed(f"{process.name} did not stop after finding a damaged file: {error!r}")
+            self.start(machine.name)
+
+        task = self.loop.create_task(restart(), context=CONTEXT_OF_NOBODY.copy())
+        self._restarts.add(task)
+        task.add_done_callback(self._restarts.discard)
 
     def _on_end(self, machine: Machine, text: str) -> None:
         """Defer the exit until the current callback has finished."""
         if machine.may_end or machine.retired:
-            machine.gave_up = True
             self.loop.call_soon(self.kill, machine.name, context=CONTEXT_OF_NOBODY.copy())
         else:
             self._crashed(text)
@@ -202,16 +232,16 @@ class SimCluster:
         if node.has_begun:
             self.network.end(node.net)
 
-    async def stop(self, name: str) -> None:
-        """Stop gracefully."""
+    async def stop(self, name: str) -> bool:
+        """Stop gracefully. Return False if the node was not serving, or was killed meanwhile."""
         machine = self.machines[name]
         process, node = machine.process, machine.node
         if process is None or node is None or not machine.serves:
-            return
+            return False
         stopping = process.spawn(node.stop(), f"stop {process.name}")
         done, _ = await asyncio.wait((stopping,), timeout=STOP_SECONDS_MAX)
         if process.dead:
-            return  # killed while stopping
+            return False
         if not done:
             raise SimulationError(f"{process.name} did not stop")
         stopping.result()
@@ -221,7 +251,7 @@ class SimCluster:
                 task.cancel()
         await asyncio.sleep(STOPPED_SECONDS)
         if process.dead:
-            return
+            return False
         if left := [
             task.get_name()
             for task in self.loop.tasks_of(process)
@@ -231,6 +261,7 @@ class SimCluster:
         process.kill()
         machine.disk.crash(self._rng(machine, "crash"))
         self._leave(machine)
+        return True
 
     def retire(self, name: str) -> None:
         """Remove the node's machine permanently."""
@@ -254,7 +285,7 @@ class SimCluster:
             if self.loop.time() >= deadline:
                 raise SimulationError(f"{name} did not restart")
             if not machine.running:
-                if forget is Forget.AT_ONCE or (forget is Forget.ONCE_IT_ENDS and machine.gave_up):
+                if forget is Forget.AT_ONCE:
                     await self.remove_member(name, unknown_is_fine=True)
                     forget, machine.joins = Forget.NEVER, True  # all initial nodes may be gone
                 self.start(name)

@@ -109,6 +109,9 @@ class InvariantChecker:
             place = node.net.node, group
             if buried > self._buried.get(place, 0) and self._is_durable(name, group, buried):
                 self._buried[place] = buried
+        if findings := node.host.environment.disk_health.findings:
+            machine = self._cluster.machines[name]
+            machine.reported = machine.reported or findings[0].detail
         ranges_changed = False
         for replica in core.replicas.values():
             raw, state = replica.raw, replica.state

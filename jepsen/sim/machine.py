@@ -38,7 +38,8 @@ class Machine:
         self.full = False  # the disk is nearly full
         self.may_end = False  # an exit is expected, because of a fatal fault
         self.stopped = False  # the process has stopped and is about to exit
-        self.gave_up = False  # the last process exited on its own
+        self.damaged = False  # a fault has corrupted its files
+        self.reported = ""  # the first damage that one of its nodes has found
         self.retired = False  # permanently removed
         self._chance = chance
 

@@ -182,6 +182,9 @@ class Simulation:
         invariants.check()
         await at_the_end(cluster, invariants)
         cluster.check()
+        for machine in cluster.machines.values():
+            if machine.reported and not machine.damaged:
+                raise SimulationError(f"{machine.name} has an intact disk, but reported damage: {machine.reported}")
 
     async def _run_workloads(
         self, cluster: SimCluster, invariants: InvariantChecker, exits: contextlib.AsyncExitStack

@@ -38,7 +38,8 @@ def test_groups_keep_their_released_members_and_order() -> None:
     assert faults.GROUPS["partition"] == tuple(f"partition-{shape}" for shape in shapes)
     assert set(nemeses.GROUPS["partition"]) == {*faults.GROUPS["partition"], "flapping"}
     assert " ".join(faults.GROUPS["disk"]) == "slow-disk disk-full disk-over-full failed-fsync wipe bit-flip"
-    assert " ".join(nemeses.GROUPS["disk"]) == "wipe bit-flip truncate disk-full slow-fsync failed-fsync lost-writes"
+    real = "wipe bit-flip bad-page truncate disk-full slow-fsync failed-fsync lost-writes"
+    assert " ".join(nemeses.GROUPS["disk"]) == real
 
 
 def test_partition_shapes() -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
 import lmdb
+import orjson
 import pytest
 
 from jepsen.damage.answers import compare
@@ -172,3 +175,16 @@ def test_only_a_scrub_that_began_after_the_damage_counts(running, statuses):
         assert not watch.scrubbed
         watch.see({"boot_id": boot, "disk": {"scrub": {"passes": passes}}})
     assert watch.scrubbed
+
+
+@pytest.mark.slow
+def test_a_short_campaign_repairs_every_damage(tmp_path):
+    options = ["--count=4", "--jobs=1", "--seed=1", f"--out={tmp_path}"]
+    done = subprocess.run(
+        [sys.executable, "-m", "jepsen", "damage", *options], capture_output=True, text=True, check=False, timeout=900
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert orjson.loads(done.stdout.splitlines()[-1]).items() >= {"valid": True, "rounds": 4, "failed": []}.items()
+    rounds = orjson.loads((tmp_path / "damage.json").read_bytes())["rounds"]
+    assert [one["number"] for one in rounds if one["damage"]] == [1, 2, 3, 4]
+    assert any(one["findings"] for one in rounds)

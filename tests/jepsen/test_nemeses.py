@@ -4,11 +4,14 @@ seeds against a cluster that only says who runs; files damaged for real."""
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
+import lmdb
 import pytest
 
 from jepsen.real.cluster import ClusterError
@@ -18,7 +21,7 @@ from jepsen.real.nemeses.administration import MERGE_PATH, Merge, cuts, keys_to_
 from jepsen.real.nemeses.base import Attack, Nemesis
 from jepsen.real.nemeses.network import PartitionOne, PartitionOneWay
 from jepsen.real.nemeses.processes import Restart
-from jepsen.real.nemeses.storage import BitFlip, FailedFsync, Truncate, Wipe
+from jepsen.real.nemeses.storage import BadPage, BitFlip, FailedFsync, Truncate, Wipe
 
 RECORD = b"\x00key-1\x00[12,345,6,78]\x00"
 
@@ -118,28 +121,46 @@ async def test_nobody_loses_anything_before_the_last_one_is_whole_again(tmp_path
     assert one.lose() != []
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_bits_flip_inside_of_values_and_on_one_node_only(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize("seed", range(10))
+async def test_pages_are_damaged_on_one_node_only(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(random.Random, "uniform", lambda *_: 0.0)
     shared = attack(tmp_path, seed=seed)
-    nemeses = [kind(shared.of(random.Random(seed + number))) for number, kind in enumerate((BitFlip, Truncate))]
-    victims = {tuple(nemesis.among() or ()) for nemesis in nemeses for _ in range(5)}
-    assert len(victims) == 1
-    ((victim,),) = victims
-    flipped = BitFlip(shared)
-    where, _, count = flipped.lose(victim)  # type: ignore[misc]
-    content = (tmp_path / victim / where / "data.mdb").read_bytes()
-    before = b"page" * 100 + RECORD * 3
-    changed = [place for place, byte in enumerate(content) if byte != before[place]]
-    assert len(changed) == count > 0
-    begin, end = RECORD.index(b"["), RECORD.index(b"]") + 1
-    assert all(begin <= (place - 400) % len(RECORD) < end for place in changed)
+    cluster: Any = shared.cluster
+    cluster.kill = AsyncMock()
+    for name, node in cluster.nodes.items():
+        vars(node).update(name=name, running=False, crashed=False)
+        (node.data / "log" / "journal-0").write_bytes(b"head" * 1_024)
+        for path in node.data.glob("*/data.mdb"):
+            path.unlink()
+            with lmdb.open(str(path.parent)) as env, env.begin(write=True) as txn:
+                txn.put(b"key", b"value")
+    files = [path for node in cluster.nodes.values() for path in node.data.glob("*/*")]
+    for kind in (BitFlip, BadPage):
+        before = {path: path.read_bytes() for path in files}
+        victim, _, what = await kind(shared).inject()  # type: ignore[misc]
+        (changed,) = [path for path in files if path.read_bytes() != before[path]]
+        assert str(changed.relative_to(tmp_path / victim)) in what
+        assert Truncate(shared).among() == [victim]
+        assert await kind(shared).inject() is None  # until that damage is repaired
+        shared.losing.clear()
+        shared.release([victim])
 
 
-def test_where_nothing_has_been_written_no_bit_flips(tmp_path: Path) -> None:
-    shared = attack(tmp_path)
-    for file in (tmp_path / "n1").glob("*/data.mdb"):
-        file.write_bytes(b"page" * 100)
-    assert BitFlip(shared).lose("n1") is None
+@pytest.mark.parametrize(
+    ("codes", "recovers"), [([-11, 1], True), ([os.EX_TEMPFAIL] * 4, True), ([-11, -6, 1], False), ([2], False)]
+)
+async def test_a_damaged_node_is_restarted_unless_it_loops_or_refuses(codes: list[int], recovers: bool) -> None:
+    left = list(codes)
+    node = SimpleNamespace(running=False, ended=AsyncMock(side_effect=lambda: left.pop(0)), last_words=str)
+    start = AsyncMock(side_effect=lambda _: setattr(node, "running", not left))
+    cluster: Any = SimpleNamespace(nodes={"n1": node}, kill=AsyncMock(), start=start)
+    supervised = storage.supervise(cluster, "n1", AsyncMock(side_effect=lambda: node.running), what="it runs")
+    if recovers:
+        await supervised
+        assert (node.wanted, start.await_count) == (True, len(codes) + 1)
+    else:
+        with pytest.raises(ClusterError, match=f"n1 exited with {codes[-1]} "):
+            await supervised
 
 
 class Syncing:
@@ -236,7 +257,7 @@ def test_who_takes_nodes_says_so(tmp_path: Path) -> None:
     taking = {name for name, kind in NEMESES.items() if kind.takes_nodes}
     assert taking == {
         "kill", "kill-all", "kill-placement", "pause", "restart", "wipe", "bit-flip", "truncate", "disk-full",
-        "failed-fsync", "lost-writes", "vanish", "lose-node",
+        "bad-page", "failed-fsync", "lost-writes", "vanish", "lose-node",
     }  # fmt: skip
     assert {name for name, kind in NEMESES.items() if kind.alone} == {"kill-all", "kill-placement", "restart"}
 

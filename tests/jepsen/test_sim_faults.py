@@ -17,6 +17,7 @@ from jepsen.sim.cluster import ADMIN_SECONDS_MAX, Forget, SimCluster, Simulation
 from jepsen.sim.convergence import missing
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack
+from jepsen.sim.faults.pages import PAGE_KEYS_MAX, damage_page
 from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.plan import Plan
@@ -25,7 +26,8 @@ from kvstore.base.errors import StorageFault, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.client.connection import ConnectionLost
 from kvstore.storage import records
-from kvstore.storage.keys import DATA, LogKind, image_key, log_key
+from kvstore.storage.keys import COMMIT, DATA, INVENTORY, LogKind, image_key, log_key
+from kvstore.storage.memory_env import MemoryEnvironment
 
 
 def in_cluster(body: Callable[[SimCluster, Attack], Awaitable[None]], *, seed: int = 1) -> None:
@@ -80,7 +82,9 @@ def test_a_damaged_record_of_the_members_is_healed() -> None:
         await attack.regain("n2")
         node = cluster.machines["n2"].node
         assert node is not None
-        assert node.metrics.damaged_records == 1
+        findings = node.host.environment.disk_health.findings
+        assert [(one.shard, one.repair) for one in findings] == [(META_SHARD, "rebuilt")]
+        assert node.metrics.damaged_records >= 1  # the scrub may meet it too
 
     in_cluster(damage)
 
@@ -101,6 +105,42 @@ def test_a_damaged_entry_from_which_the_flushed_state_goes_on_is_no_loss() -> No
         await cluster.start_until_it_serves("n2", forget=Forget.NEVER)
         await attack.regain("n2")
         assert cluster.machines["n2"].lives == 2
+
+    in_cluster(damage)
+
+
+def test_a_bad_page_changes_adjacent_records_to_nothing_or_to_their_past() -> None:
+    earlier = {b"d%02d" % number: b"old" for number in range(0, 40, 2)}
+    now = {b"d%02d" % number: b"new" for number in range(0, 40, 3)}
+    changes = set()
+    for seed in range(50):
+        env = MemoryEnvironment()
+        with env.begin(write=True) as txn:
+            txn.cursor().putmulti(now.items())
+        reader = env.begin()
+        _, hit = damage_page(env, earlier, random.Random(seed))
+        after = dict(reader.version.data)
+        assert env.current.keys == sorted(after)
+        assert hit == sorted(key for key in {*now, *after} if now.get(key) != after.get(key))
+        assert 0 < sum(hit[0] <= key <= hit[-1] for key in {*now, *after}) <= PAGE_KEYS_MAX
+        changes |= {(now.get(key), after.get(key)) for key in hit}
+    assert changes == {(b"new", None), (None, b"old"), (b"new", b"old")}
+
+
+@pytest.mark.parametrize("lost", [COMMIT, INVENTORY + b"\xff"], ids=["commit record", "block"])
+def test_a_node_with_a_damaged_file_starts_again_by_itself(lost: bytes) -> None:
+    """Its last flush, while it stops, meets the damage again."""
+
+    async def damage(cluster: SimCluster, attack: Attack) -> None:
+        await flushed(cluster)
+        machine = cluster.machines["n2"]
+        version = machine.disk.state_env.current
+        del version.data[lost]
+        version.keys.remove(lost)
+        await write(cluster, 200)
+        await until(lambda: None if machine.lives == 2 else "it has not started again", seconds=60.0)
+        await attack.regain("n2")
+        assert "state/data.mdb is damaged" in machine.reported
 
     in_cluster(damage)
 

@@ -31,7 +31,7 @@ from jepsen.real.nemeses.network import (
     Vanish,
 )
 from jepsen.real.nemeses.processes import Clock, Kill, KillAll, Pause, Restart
-from jepsen.real.nemeses.storage import BitFlip, DiskFull, FailedFsync, LostWrites, SlowFsync, Truncate, Wipe
+from jepsen.real.nemeses.storage import BadPage, BitFlip, DiskFull, FailedFsync, LostWrites, SlowFsync, Truncate, Wipe
 
 NEMESES: dict[str, type[Nemesis]] = catalogue.register(
     "real",
@@ -44,6 +44,7 @@ NEMESES: dict[str, type[Nemesis]] = catalogue.register(
         Clock,
         Wipe,
         BitFlip,
+        BadPage,
         Truncate,
         DiskFull,
         SlowFsync,

@@ -7,23 +7,22 @@ acknowledged entry.
 from __future__ import annotations
 
 import asyncio
-import re
+import os
 import shutil
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 
+from jepsen.damage.inject import Damager, File, Harm, paused
+from jepsen.damage.scrub_watch import ScrubWatch, unrepaired
 from jepsen.real import disk, preload
 from jepsen.real.cluster import Cluster, ClusterError, until
-from jepsen.real.nemeses.base import Attack, Nemesis
+from jepsen.real.nemeses.base import WHOLE_SECONDS_MAX, Attack, Nemesis
 
-DAMAGED_EXIT_CODE = 2
-"""The exit code of a node that has set aside an unrecoverable data directory."""
 END_SECONDS_MAX = 20.0
 """How long a node may take to exit after a fatal error."""
+REFUSED_EXIT_CODE = 2  # the systemd unit does not restart a node after it
+CRASHES_MAX = 2  # on one damage
 FOLDERS = ("log", "state")
-FLIPS_MAX = 8
-VALUE = re.compile(rb"\[\d{1,9}(?:,\d{1,9}){2,}\]")
-"""Matches workload values, never keys or LMDB page structure. Only records have checksums, so only corruption inside a
-record is detected and repaired."""
+SCRUB_SECONDS = 3
 MIB = 1 << 20
 FULL_BYTES = (600 * MIB, 100 * MIB, 0)
 """Free space to leave: below the node's minimum, below its reserve, or none (the node exits)."""
@@ -73,54 +72,93 @@ class Wipe(Loss):
         return "all"
 
 
-class Damage(Loss):
-    """Corrupts only one node per run: detection can be late, so two nodes could otherwise lose the same record."""
+class Truncate(Loss):
+    name = "truncate"
+    seconds = (0.0, 2.0)
 
     def among(self) -> list[str] | None:
         return [self.attack.damaged_node(self.cluster.names)]
 
-    def file(self, name: str) -> Path:
-        """One of LMDB's, or of the log's journal."""
+    def lose(self, name: str) -> object:
         folder = self.cluster.nodes[name].data / self.rng.choice(FOLDERS)
-        return self.rng.choice([folder / "data.mdb", *sorted(folder.glob("journal-*"))])
+        path = self.rng.choice([folder / "data.mdb", *sorted(folder.glob("journal-*"))])
+        size = int(path.stat().st_size * self.rng.uniform(0.1, 0.95))
+        os.truncate(path, size)
+        return [path.parent.name, size]
+
+
+class Damage(Nemesis):
+    """Damages one live page of a running or killed node, and waits until the node has repaired it.
+
+    It hits only one node per run: if damage went unnoticed, two nodes could otherwise lose the same record.
+    """
+
+    seconds = (0.0, 2.0)
+    takes_nodes = True
+    harms: tuple[Harm, ...] = ()
+
+    def __init__(self, attack: Attack) -> None:
+        super().__init__(attack)
+        self._hit: list[str] = []
+        self._damager: Damager | None = None
+        self._file = File.STATE
+        self._running = False
+
+    def prepare(self) -> str | None:
+        self.cluster.add_flag(f"--scrub-seconds={SCRUB_SECONDS}")
+        return None
+
+    async def inject(self) -> object:
+        self._hit = self.attack.lose([self.attack.damaged_node(self.cluster.names)])
+        if not self._hit:
+            return None
+        node = self.cluster.nodes[self._hit[0]]
+        damager = self._damager = self._damager or Damager(node.data)
+        self._file, self._running = self.rng.choice(list(File)), self.rng.random() < 0.5
+        harms = self.rng.sample(self.harms, len(self.harms))
+        if harms[0] is Harm.LOST_WRITE:
+            await asyncio.to_thread(damager.remember)
+            await asyncio.sleep(self.rng.uniform(0.0, 3.0))
+        if self._running and not node.crashed:
+            node.wanted = False  # LMDB may crash on the damage
+        else:
+            await self.cluster.kill(node.name)
+
+        def damage() -> str | None:
+            with paused(node.pid if node.running else None):
+                return next((str(one) for harm in harms if (one := damager.damage(self.rng, self._file, harm))), None)
+
+        what = await asyncio.to_thread(damage)
+        return None if what is None else [node.name, "running" if self._running else "killed", what]
+
+    async def heal(self) -> None:
+        hit, self._hit = self._hit, []
+        for name in hit:
+            if self._file is File.JOURNAL:  # only a start reads it
+                await self.cluster.kill(name)
+            await self._await_repair(name)
+        await self.attack.regain(hit)
+
+    async def _await_repair(self, name: str) -> None:
+        scrub = ScrubWatch(running=self.cluster.nodes[name].running)
+
+        async def repaired() -> bool:
+            code, status = await self.cluster.ask(name, "/v1/status")
+            if code == 200:
+                scrub.see(status)
+            return code == 200 and scrub.scrubbed and not unrepaired(status)
+
+        await supervise(self.cluster, name, repaired, what=f"{name} has repaired its files")
 
 
 class BitFlip(Damage):
     name = "bit-flip"
-    seconds = (0.0, 2.0)
-
-    def lose(self, name: str) -> object:
-        path, places = self._places(name)
-        chosen = self.rng.sample(places, min(len(places), self.rng.randint(1, FLIPS_MAX)))
-        with path.open("r+b") as file:
-            for begin, end in chosen:
-                at = self.rng.randrange(begin, end)
-                file.seek(at)
-                (byte,) = file.read(1)
-                file.seek(at)
-                file.write(bytes((byte ^ (1 << self.rng.randrange(8)),)))
-        return [path.parent.name, path.name, len(chosen)] if chosen else None
-
-    def _places(self, name: str) -> tuple[Path, list[tuple[int, int]]]:
-        """A file, and where values lie in it. The journal has some at any time, the others only after a while."""
-        path = self.file(name)
-        for chosen in (path, *sorted((self.cluster.nodes[name].data / "log").iterdir())):
-            places = [(found.start(), found.end()) for found in VALUE.finditer(chosen.read_bytes())]
-            if places:
-                return chosen, places
-        return path, []
+    harms = (Harm.FLIPPED_BIT,)
 
 
-class Truncate(Damage):
-    name = "truncate"
-    seconds = (0.0, 2.0)
-
-    def lose(self, name: str) -> object:
-        path = self.file(name)
-        size = int(path.stat().st_size * self.rng.uniform(0.1, 0.95))
-        with path.open("r+b") as file:
-            file.truncate(size)
-        return [path.parent.name, size]
+class BadPage(Damage):
+    name = "bad-page"
+    harms = (Harm.ZEROED_SECTOR, Harm.ZEROED_PAGE, Harm.MISDIRECTED_WRITE, Harm.LOST_WRITE)
 
 
 class OnDisk(Nemesis):
@@ -277,22 +315,37 @@ class SlowFsync(Sync):
 
 
 async def start_or_replace(cluster: Cluster, name: str) -> None:
-    """Start a node. If it exits because its data is unrecoverable, remove the member and rejoin it empty."""
-    node = cluster.nodes[name]
-    if not node.data.exists():
+    """Start a node that has lost data. One with damaged files replaces its former member by itself. One with an empty
+    disk cannot tell who it was, so the member is removed first, as an operator would do."""
+    if not cluster.nodes[name].data.exists():
         await cluster.remove_member(name)
-    await cluster.start(name)
-    node.wanted = False  # it may end by itself now
 
-    async def up_or_ended() -> bool:
-        return not node.running or (await cluster.ask(name, "/readyz"))[0] == 200
+    async def ready() -> bool:
+        return (await cluster.ask(name, "/readyz"))[0] == 200
 
-    await until(up_or_ended, seconds=120.0, what=f"{name} has started or exited")
-    if not node.running:
-        code = await node.ended()
-        if code != DAMAGED_EXIT_CODE:
-            raise ClusterError(f"{name} exited with {code} after losing data: {node.last_words()}")
+    await supervise(cluster, name, ready, what=f"{name} has started")
+
+
+async def supervise(cluster: Cluster, name: str, done: Callable[[], Awaitable[bool]], *, what: str) -> None:
+    """Start the node whenever it is down, as systemd would, until `done`. Raises ClusterError."""
+    node, crashes = cluster.nodes[name], 0
+
+    async def start() -> None:
         await cluster.kill(name)
-        await cluster.remove_member(name)
         await cluster.start(name)
+        node.wanted = False  # it may end by itself
+
+    async def is_over() -> bool:
+        nonlocal crashes
+        if not node.running:
+            code = await node.ended()
+            crashes += code != os.EX_TEMPFAIL  # another fault may keep it from reaching the cluster
+            if code == REFUSED_EXIT_CODE or crashes > CRASHES_MAX:
+                raise ClusterError(f"{name} exited with {code} after losing data: {node.last_words()}")
+            await start()
+        return await done()
+
+    if not node.running:
+        await start()
+    await until(is_over, seconds=WHOLE_SECONDS_MAX, what=what)
     node.wanted = True

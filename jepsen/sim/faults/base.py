@@ -35,6 +35,11 @@ class Attack:
         self.losing: dict[str, None] = {}  # nodes that have lost data or are about to
         self.damaged: str | None = None  # node with corrupted files, which may be detected at any later time
 
+    def damage(self, name: str) -> None:
+        """Note that the node's files are being corrupted."""
+        self.damaged = name
+        self.cluster.machines[name].damaged = True
+
     def may_lose(self, name: str | None = None) -> bool:
         """Whether this node, or one that has yet to join, may lose its data."""
         return not self.losing and self.damaged in (None, name)

@@ -6,13 +6,19 @@ tolerate a node that silently forgets a vote or an acknowledged entry.
 
 from __future__ import annotations
 
+import asyncio
 import errno
+from functools import partial
 
-from jepsen.sim.cluster import Forget
+from jepsen.sim.cluster import Forget, until
+from jepsen.sim.convergence import WHOLE_SECONDS_MAX
 from jepsen.sim.faults.base import Fault
+from jepsen.sim.faults.pages import damage_page
+from jepsen.sim.node import SimNode
 from kvstore.base.errors import StorageFault
 
 FLIPS_MAX = 8
+AGE_SECONDS_MAX = 3.0  # of what a page goes back to
 
 
 class SlowDisk(Fault):
@@ -84,7 +90,7 @@ class FailedFsync(Ending):
 class Loss(Fault):
     """Stops a node and destroys data. If it cannot recover, it rejoins empty under the same name."""
 
-    forget = Forget.ONCE_IT_ENDS
+    forget = Forget.NEVER
 
     async def inject(self) -> object:
         name = self.lose()
@@ -121,7 +127,7 @@ class BitFlip(Loss):
     seconds = (0.0, 2.0)
 
     def damage(self, name: str) -> object:
-        self.attack.damaged = name
+        self.attack.damage(name)
         disk = self.cluster.machines[name].disk
         which = self.rng.choice(("log", "state"))
         env = disk.log_env if which == "log" else disk.state_env
@@ -132,4 +138,46 @@ class BitFlip(Loss):
         return [which, [key.hex() for key in chosen]]
 
 
-FAULTS: tuple[type[Fault], ...] = (SlowDisk, DiskFull, NoRoom, FailedFsync, Wipe, BitFlip)
+class BadPage(Fault):
+    """A few adjacent records of a running or killed node change without an error. The node must repair that itself."""
+
+    name = "bad-page"
+    seconds = (0.0, 2.0)
+    _scrubbing: tuple[SimNode | None, int] = (None, 0)  # the node at the time of the damage, and its passes until then
+
+    async def inject(self) -> object:
+        name = self.lose()
+        if name is None:
+            return None
+        self.attack.damage(name)
+        machine = self.cluster.machines[name]
+        which = self.rng.choice(("log", "state", "state"))
+        env = machine.disk.log_env if which == "log" else machine.disk.state_env
+        earlier = dict(env.current.data)
+        await asyncio.sleep(self.rng.uniform(0.0, AGE_SECONDS_MAX))
+        if self.rng.random() < 0.3 or not machine.serves:
+            self.cluster.kill(name)
+        if machine.node is not None:
+            self._scrubbing = machine.node, machine.node.host.environment.disk_health.scrub_passes
+        effect, keys = damage_page(env, earlier, self.rng)
+        return [name, "running" if machine.running else "killed", which, effect, [key.hex() for key in keys]]
+
+    async def heal(self) -> None:
+        for name in list(self.targets):
+            await until(partial(self._unrepaired, name), seconds=WHOLE_SECONDS_MAX)
+            await self.attack.regain(name)
+        self.release()
+
+    def _unrepaired(self, name: str) -> str | None:
+        self.cluster.check()
+        self.cluster.start(name)
+        machine = self.cluster.machines[name]
+        if machine.node is None or not machine.serves:
+            return f"{name} does not start after its damage"
+        health, (node, passes) = machine.node.host.environment.disk_health, self._scrubbing
+        if health.scrub_passes < (passes + 2 if machine.node is node else 1):  # one may have been under way
+            return f"{name} has not finished a scrub since its damage"
+        return next((f"{name} has not repaired {finding}" for finding in health.unrepaired()), None)
+
+
+FAULTS: tuple[type[Fault], ...] = (SlowDisk, DiskFull, NoRoom, FailedFsync, Wipe, BitFlip, BadPage)
