@@ -11,6 +11,7 @@ from __future__ import annotations
 from jepsen.bugs import (
     archives,
     bystanders,
+    disks,
     membership,
     merges,
     operations,
@@ -39,5 +40,6 @@ FAMILIES = (
     routes,
     bystanders,
     archives,
+    disks,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}
