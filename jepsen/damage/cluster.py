@@ -55,9 +55,9 @@ class Program:
         command = (sys.executable, "-m", "kvstore.cli", "serve", "--help")
         return SCRUB_FLAG in subprocess.check_output(command, env=os.environ | self.variables, text=True)
 
-    async def kvctl(self, *arguments: str, log: Path, seconds: float) -> bool:
-        """Return whether the command succeeded in time."""
-        with log.open("ab") as output:
+    async def kvctl(self, *arguments: str, log: Path, seconds: float) -> str | None:
+        """Return why the command did not succeed, or None."""
+        with log.open("wb") as output:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()", *arguments),
                 stdout=output,
@@ -66,13 +66,18 @@ class Program:
                 preexec_fn=tie_to_parent(),
             )
         try:
-            return await asyncio.wait_for(process.wait(), seconds) == 0
+            code = await asyncio.wait_for(process.wait(), seconds)
+            return f"{describe_exit(code)}: {_last_lines(log)}" if code else None
         except TimeoutError:
-            return False
+            return f"it did not end within {seconds:g} s"
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
+
+
+def _last_lines(log: Path) -> str:
+    return " ".join(log.read_text(errors="replace").splitlines()[-2:])
 
 
 class SupervisedCluster(ProcessCluster):

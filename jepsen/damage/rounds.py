@@ -233,8 +233,8 @@ class Round:
         cluster, path = self._cluster, self._cluster.folder / "backup"
         arguments = ("backup", str(path), "--only", KEYSPACE, "--endpoints", ",".join(cluster.endpoints))
         log = cluster.folder / "kvctl.log"
-        if not await cluster.program.kvctl(*arguments, log=log, seconds=cluster.patience_seconds):
-            raise RoundFailed(Outcome.NO_ANSWER, f"the backup failed: {''.join(log.read_text().splitlines()[-2:])}")
+        if why := await cluster.program.kvctl(*arguments, log=log, seconds=cluster.patience_seconds):
+            raise RoundFailed(Outcome.NO_ANSWER, f"the backup failed: {why}")
         self._answers.check_backup(path)
         shutil.rmtree(path)
 
