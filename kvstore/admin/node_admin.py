@@ -53,7 +53,6 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Mutation, Result
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
-from kvstore.replica.direct_reads import stop_damaged
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
@@ -220,7 +219,7 @@ class NodeAdmin:
         except DamagedRecord as error:
             # Handlers read the cluster's records directly, and any other shard through `reading`.
             if (meta := self._host.core.replicas.get(META_SHARD)) is not None:
-                stop_damaged(meta, error)
+                meta.report_damage(error)
             message = "this node's copy of the cluster's records is damaged; try another node"
             raise Unavailable(message, definite=False) from None  # the handler may have written before it read
 

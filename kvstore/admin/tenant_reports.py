@@ -184,7 +184,7 @@ class ShardRecount:
             self._counted = {one.group: self._counted[one.group] for one in led if one.group in self._counted}
             for replica in led:
                 if replica.state is not None and replica.state.descriptor.keyspace in keyspaces:
-                    with contextlib.suppress(ReplicaStopped), reading(replica, background=True):
+                    with contextlib.suppress(ReplicaStopped), reading(replica):
                         await self._count(replica, replica.state)
 
     async def _count(self, replica: Replica, state: ShardState) -> None:

@@ -62,17 +62,17 @@ class ShardBackup:
         self.image: ShardImage = source.image
 
     @contextmanager
-    def _stopping_if_damaged(self) -> Iterator[None]:
+    def _reporting_damage(self) -> Iterator[None]:
         try:
             yield
         except DamagedRecord as error:
-            self._owner.stop(self._replica, error)
+            self._owner.on_damage(self._replica, error)
             raise
 
     async def rewind(self, revision: int, pin: bytes | None = None) -> None:
         """Read the history. An increment already has both arguments."""
         try:
-            with self._stopping_if_damaged():
+            with self._reporting_damage():
                 slices = self._owner.environment.long_work.slices(self.descriptor.keyspace)
                 if isinstance(self._source, IncrementSource):
                     await slices.run(self._source.load())
@@ -85,15 +85,15 @@ class ShardBackup:
         self.revision, self.end = self._source.revision, self._source.end
 
     def chunk(self, number: int) -> bytes | None:
-        with self._stopping_if_damaged():
+        with self._reporting_damage():
             return self._source.chunk(number)
 
     def attributes(self, keys: Sequence[bytes]) -> Attributes | None:
-        with self._stopping_if_damaged():
+        with self._reporting_damage():
             return self._source.attributes(keys)
 
     def leases(self) -> Iterator[list[LeaseGrant]]:
-        with self._stopping_if_damaged():
+        with self._reporting_damage():
             yield from self._source.leases()
 
     def close(self) -> None:
@@ -159,11 +159,9 @@ class ShardBackups:
     def closed(self, keyspace: int) -> None:
         self._open.add(keyspace, -1)
 
-    def stop(self, replica: Replica, error: DamagedRecord) -> None:
-        """Stop a corrupt replica so that it is rebuilt from a healthy one."""
+    def on_damage(self, replica: Replica, error: DamagedRecord) -> None:
         if self._lives(replica):
-            replica.mark_corrupt(error)
-            self._host.mark(replica)
+            replica.report_damage(error)
 
     def _replica(self, shard: int) -> tuple[Replica, int]:
         """The local replica and its keyspace."""

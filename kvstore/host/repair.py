@@ -1,8 +1,8 @@
 """Decides what becomes of a replica whose data is damaged, and keeps `DiskHealth` up to date.
 
-Every read is verified, so a replica can run on safely until it needs a damaged record. One that does stops at once
-(`Replica.mark_corrupt`). One whose damage was found in the background first gives up its leadership, and keeps its vote
-until another replica leads: the others may be damaged too. Either is then rebuilt (`Lifecycle.rebuild`).
+Every read is verified, so a replica can run on safely until it must apply an entry to a damaged record. It then stops
+at once (`Replica.mark_corrupt`). After a read or the scrub has met damage, it gives up its leadership, but keeps its
+vote until an intact replica leads: the others may be damaged too. Either way, it is then rebuilt (`Lifecycle.rebuild`).
 
 Invariant: data is dropped only after the leader has read its own copy to the end. So a shard's only voter keeps
            whatever it has, and so do replicas that are all damaged.
@@ -78,11 +78,13 @@ class Repairs:
             replica = self._core.replicas.get(finding.shard)
             if replica is not None and replica.state is not None and finding.repair != Repair.REBUILDING:
                 self._damaged[finding.shard] = replica.state
+                replica.has_damage = True
 
     def report(self, replica: Replica, error: DamagedRecord) -> bool:
         """Schedule the replica's rebuild. Return whether it was thought to be intact."""
         if replica.state is not None and not replica.corrupt:
             self._damaged[replica.group] = replica.state
+            replica.has_damage = True
         return self._add(replica.group, error)
 
     def report_entry(self, replica: Replica, index: int, error: DamagedRecord) -> bool:
@@ -105,6 +107,7 @@ class Repairs:
         for group in groups:
             if (replica := self._core.replicas.get(group)) is not None and _is_only_voter(replica):
                 self._damaged.pop(group, None)
+                replica.has_damage = False
 
     def tick(self, now_ms: int) -> None:
         work = self._environment.work

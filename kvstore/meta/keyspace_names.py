@@ -50,7 +50,7 @@ class Keyspaces:
                 self.learn(numbers_of(read_keyspaces(state)))
             except DamagedRecord as error:
                 self._damaged, self.certain = state, False
-                meta.report_damage(error)  # it cannot be stopped here: routes are looked up in the middle of apply
+                meta.report_damage(error)
                 return self._numbers
             self._seen, self._damaged = (state, state.revision), None
         if not self.certain and meta is not None and meta.leads is not None:

@@ -595,6 +595,8 @@ class Node:
 
         `kvstore serve` also reports its event loop's unhandled exceptions here. An embedding program should not.
         """
+        if isinstance(error, DirectoryLost):  # met after the start, and only a start can deal with it
+            error = FileDamaged(str(error), file=error.file)
         logger.critical("fatal: %s", explain_limit(error, self.config.data) or repr(error))
         if not self.fatal.done():
             if isinstance(error, FileDamaged) and self._stores is not None:

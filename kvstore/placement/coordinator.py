@@ -21,7 +21,6 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import RecordReader, Records
 from kvstore.placement.service import PlacementService
-from kvstore.replica.direct_reads import stop_damaged
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.replica.replica import Replica
 
@@ -103,7 +102,7 @@ class Coordinator:
         try:
             return self._reader.read(meta.state)
         except DamagedRecord as error:
-            stop_damaged(meta, error)
+            meta.report_damage(error)
             return None
 
     def _load_records(self) -> None:

@@ -100,7 +100,7 @@ class LargeGroups:
             return
         descriptor, data_bytes, revision = state.descriptor, state.data_bytes, state.revision
         try:
-            with reading(replica, background=True):
+            with reading(replica):
                 alone = _only_group(store, descriptor) is not None
                 largest = None if alone else await _largest_group(store, descriptor)
         except ReplicaStopped:

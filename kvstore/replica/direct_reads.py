@@ -1,9 +1,9 @@
-"""Handles damage that the node meets when it reads a replica for itself: cluster records, split points, backups.
-
-Callers' reads take read_path.py instead.
+"""Handles damage that a read meets: a caller's, or the node's own for cluster records, split points and backups.
 
 Invariant: such a read never continues with a default or a partial result. It fails with UNAVAILABLE, which its caller
-           retries on another replica, and this replica is reported so that it is rebuilt.
+           retries on another replica.
+Invariant: the replica keeps running until it can be rebuilt (host/repair). One scan could otherwise stop a majority,
+           each at a different record, and one record could stop a shard that has no other replica.
 """
 
 from __future__ import annotations
@@ -11,19 +11,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.base.errors import DamagedRecord, ReplicaStopped
+from kvstore.base.errors import Code, DamagedRecord, ReplicaStopped
 from kvstore.replica.replica import Replica
+from kvstore.replica.requests import refusal
+from kvstore.wire.stream import Refused
 
 
-def stop_damaged(replica: Replica, error: DamagedRecord) -> None:
-    """Stop the replica, unless it has stopped already. Not for use in apply."""
-    if not replica.failed:
-        replica.mark_corrupt(error)
+def refuse_damaged(replica: Replica, frame_id: int, error: DamagedRecord) -> Refused:
+    """Report the damage, and refuse a frame that has had no effect."""
+    replica.report_damage(error)
+    return refusal(frame_id, Code.UNAVAILABLE, _message(replica), definite=True)
 
 
 @contextmanager
-def reading(replica: Replica, *, background: bool = False) -> Iterator[None]:
-    """Raises ReplicaStopped if the block meets damage. In the `background`, the replica serves on until another leads.
+def reading(replica: Replica) -> Iterator[None]:
+    """Reports damage that the block meets, and raises ReplicaStopped.
 
     The block may await. If the replica's range changes meanwhile, the damage may belong to a neighbour, so it is left
     to the next reader.
@@ -34,9 +36,10 @@ def reading(replica: Replica, *, background: bool = False) -> Iterator[None]:
         yield
     except DamagedRecord as error:
         if state is not None and replica.state is state and state.descriptor.version == version:
-            if background:
-                replica.report_damage(error)
-            else:
-                stop_damaged(replica, error)
-        # The cause is left out: it may quote a key that the caller has no access to.
-        raise ReplicaStopped(f"this node's copy of shard {replica.group} is damaged; try another node") from None
+            replica.report_damage(error)
+        raise ReplicaStopped(_message(replica)) from None
+
+
+def _message(replica: Replica) -> str:
+    """The cause is left out: it may quote a key that the caller has no access to."""
+    return f"this node's copy of shard {replica.group} is damaged; try another node, or run `kvctl doctor`"

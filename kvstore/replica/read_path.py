@@ -22,6 +22,7 @@ from kvstore.base.limits import (
 from kvstore.operations import ReadOperation, Result, traits
 from kvstore.operations.etcd import ANY_STALENESS, NestedTxn, Range
 from kvstore.replica.bulk_reads import BulkRead, is_bulk
+from kvstore.replica.direct_reads import refuse_damaged
 from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import Round
 from kvstore.replica.replica import Replica, bounded
@@ -52,19 +53,16 @@ def add_read(replica: Replica, frame: Read, operations: list[ReadOperation], rep
         arrived_ms=now_ms,
         cost=traits.cost(operations),
     )
-    try:
-        if frame.max_staleness_ms == LINEARIZABLE:
-            if not (replica.is_leader and state is not None) and not serves_as_follower(replica, operations, now_ms):
-                reply(replica.refuse_as_follower(frame, operations))
-                return None
-            if environment.config.read_mode == _LEASE:
-                replica.reads.need_timers += 1  # periodic heartbeats renew the leader lease
-                if _answer_by_lease(replica, request):
-                    return None if request.reply is None else request  # it waits for its turn
-        elif _answer_stale(replica, request):
-            return None if request.reply is None else request  # it waits for a lock or its turn
-    except DamagedRecord as error:
-        replica.mark_corrupt(error)
+    if frame.max_staleness_ms == LINEARIZABLE:
+        if not (replica.is_leader and state is not None) and not serves_as_follower(replica, operations, now_ms):
+            reply(replica.refuse_as_follower(frame, operations))
+            return None
+        if environment.config.read_mode == _LEASE:
+            replica.reads.need_timers += 1  # periodic heartbeats renew the leader lease
+            if _answer_by_lease(replica, request):
+                return None if request.reply is None else request  # it waits for its turn
+    elif _answer_stale(replica, request):
+        return None if request.reply is None else request  # it waits for a lock or its turn
     if replica.failed:
         request.answer(replica.refuse_here(frame.id))
         return None
@@ -80,6 +78,8 @@ def serves_as_follower(replica: Replica, operations: Sequence[ReadOperation], no
     Only the reads of the etcd API qualify: its keyspace is one shard, so nothing else can spread their load.
     """
     if replica.failed or replica.state is None or replica.installing or replica.starting or replica.removed:
+        return False
+    if replica.has_damage:
         return False
     if not replica.raw.leader_id or replica.reads.waited_ms(now_ms) > FOLLOWER_LAG_MS:
         return False
@@ -163,15 +163,11 @@ def serve_confirmed(replica: Replica) -> None:
         if not round_.served:
             _note_served(replica, round_)
         request = reads.take_served(now_ms)
-        try:
-            if request.max_staleness_ms == LINEARIZABLE:
-                _serve(replica, request)
-            else:
-                age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
-                _serve(replica, request, age_ms)
-        except DamagedRecord as error:
-            replica.mark_corrupt(error)  # also refuses all other waiting requests
-            request.answer(replica.refuse_here(request.frame_id))
+        if request.max_staleness_ms == LINEARIZABLE:
+            _serve(replica, request)
+        else:
+            age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
+            _serve(replica, request, age_ms)
         if not reads.may_serve(state.applied_index):
             return
         if environment.clock.perf() > until:
@@ -180,7 +176,7 @@ def serve_confirmed(replica: Replica) -> None:
 
 
 def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:
-    """Serve a read for which the applied state is recent enough. Raises DamagedRecord."""
+    """Serve a read for which the applied state is recent enough."""
     state, environment = replica.state, replica.environment
     if request.reply is None:
         return
@@ -208,10 +204,7 @@ def serve_bulk(replica: Replica) -> None:
     read, finish = partial(_read, replica), partial(_finish_bulk, replica)
     while bulk.queue and replica.state is not None and environment.bulk_seconds_left > 0:
         began = environment.clock.perf()
-        try:
-            bulk.step(replica.state.descriptor.keyspace, read, finish)
-        except DamagedRecord as error:
-            replica.mark_corrupt(error)  # also refuses the waiting requests
+        bulk.step(replica.state.descriptor.keyspace, read, finish)
         environment.bulk_seconds_left -= environment.clock.perf() - began
     if bulk.queue:
         environment.work.bulk_reading[replica.group] = None
@@ -231,6 +224,8 @@ def _read(replica: Replica, request: ReadRequest, operations: Sequence[ReadOpera
         results = None if state is None else state.read(request.version, operations, replica.stamp_now)
     except TooLarge as error:
         return refusal(request.frame_id, error.code, error.message)
+    except DamagedRecord as error:
+        return refuse_damaged(replica, request.frame_id, error)
     return replica.refuse_route(request.frame_id, request.operations) if results is None else results
 
 
@@ -251,29 +246,19 @@ def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], 
 
 
 def follow_locks(replica: Replica) -> None:
-    """Resume the requests that wait for locks, and notify the resolver. Call after applying entries.
-
-    Raises DamagedRecord, but only once every waiter is answered or queued again, so that none is left to time out.
-    """
+    """Resume the requests that wait for locks, and notify the resolver. Call after applying entries."""
     state = replica.state
     if state is None:
         return
     if state.locks.size:
         replica.note_locks()
     if replica.lock_waits.waiters and state.merging is None:
-        damage: list[DamagedRecord] = []
-        replica.lock_waits.wake(state.locks, partial(_read_again, replica, damage))
-        if damage:
-            raise damage[0]
+        replica.lock_waits.wake(state.locks, partial(_read_again, replica))
 
 
-def _read_again(replica: Replica, damage: list[DamagedRecord], request: ReadRequest) -> Answer:
+def _read_again(replica: Replica, request: ReadRequest) -> Answer:
     """The read could be served before it waited, so any later state is recent enough."""
-    try:
-        results = _read(replica, request, request.operations)
-    except DamagedRecord as error:
-        damage.append(error)
-        return refusal(request.frame_id, Code.UNAVAILABLE, "this replica is damaged")
+    results = _read(replica, request, request.operations)
     if isinstance(results, Refused):
         return results
     assert replica.state is not None

@@ -66,8 +66,8 @@ class Replica:
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
-        "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group", "healing", "installing",
-        "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer", "node_of", "on_empty_entry",
+        "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group", "has_damage", "healing",
+        "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer", "node_of", "on_empty_entry",
         "operations_read", "peers_gone", "proposals", "raw", "reads", "removed", "removed_at_ms", "replica_id",
         "settled_as", "splits", "stamps", "starting", "state",
     )  # fmt: skip
@@ -104,6 +104,7 @@ class Replica:
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
         self.failed = ""  # why the replica stopped; "" while it runs
         self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
+        self.has_damage = False  # it may still run, but reads go elsewhere unless it leads; see host/repair
         self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
@@ -490,6 +491,7 @@ class Replica:
         self.note_held(False)
         self.lock_waits.end_all()
         self.state = state
+        self.has_damage = False
         self.note_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
         self.lease_clock = LeaseClock(state, self.environment)
@@ -511,7 +513,8 @@ class Replica:
         self.stop_for_rebuild("damaged data on disk")  # callers see the reason, and the error may quote a key
 
     def report_damage(self, error: DamagedRecord) -> None:
-        """Like `mark_corrupt`, if no request or entry needed the record. The replica first gives up its leadership."""
+        """Schedule a rebuild, and keep running until then. For damage that no log entry has run into."""
+        self.has_damage = True
         self.environment.metrics.damaged_records += 1
         reported = self.environment.work.damaged
         if self.group not in reported or isinstance(error, FileDamaged):

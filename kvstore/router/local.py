@@ -17,7 +17,7 @@ from kvstore.operations import (
 from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import BULK, lane_of
-from kvstore.replica.direct_reads import stop_damaged
+from kvstore.replica.direct_reads import refuse_damaged
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
@@ -29,8 +29,7 @@ def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: l
             _read_ahead(replica, operations)
         request = replica.stage_write(frame, operations, reply)
     except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
-        stop_damaged(replica, error)
-        reply(replica.refuse_here(frame.id))
+        reply(refuse_damaged(replica, frame.id, error))
         return
     if request is not None:
         host.track(request)

@@ -124,7 +124,9 @@ class ShardRouter:
 
     def _has_replica(self, shard: int) -> bool:
         replica = self._host.core.replicas.get(shard)
-        return replica is not None and replica.state is not None and not replica.failed
+        if replica is None or replica.state is None or replica.failed:
+            return False
+        return replica.is_leader or not replica.has_damage
 
     def begin_reads(self) -> None:
         self._host.begin_reads()

@@ -129,3 +129,6 @@ class OverlayCache:
             del self._shards[oldest]
         self._shards[found] = shard
         return found
+
+    def discard(self, overlay: Overlay) -> None:
+        self._shards.pop(overlay, None)

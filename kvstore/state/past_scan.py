@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
+from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.operations import Failure, Found, Item
@@ -36,7 +37,11 @@ def overlay_at(revision: int, focus: bytes, shard: Executor, past: HistoryReader
     fresh = Overlay(*shard.user_bounds, revision)
     cache = _caches.setdefault(shard.store, OverlayCache())
     overlay = cache.find((shard.start, shard.version), fresh, focus, reverse=reverse)
-    return overlay if past.extend(overlay, focus, reverse=reverse) else None
+    try:
+        return overlay if past.extend(overlay, focus, reverse=reverse) else None
+    except DamagedRecord:
+        cache.discard(overlay)  # it may count the part that failed as added
+        raise
 
 
 def page_at(scan: ScanAt, bounds: tuple[bytes, bytes], shard: Executor, overlay: Overlay) -> PageAt:

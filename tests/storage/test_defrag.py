@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import errno
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys

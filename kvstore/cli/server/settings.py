@@ -241,7 +241,7 @@ SETTINGS = (
     Setting("consistency-check-seconds", "consistency_check_seconds", _number, "SECONDS",
             "How often the replicas of each shard are compared; 0 = only on demand. [21600]"),
     Setting("scrub-seconds", "scrub_seconds", _seconds, "SECONDS",
-            "How often the node starts to read all of its files to find damage; 0 = never. [86400]"),
+            "Pause between two readings of all files to find damage; 0 = never. [86400]"),
     Setting("scrub-rate", "scrub_bytes_per_second", _number, "BYTES",
             "Most bytes that the scrub reads per second. [4 MiB]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",

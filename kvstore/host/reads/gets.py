@@ -34,7 +34,6 @@ from kvstore.host.reads.led_shards import LedShard, LedShards
 from kvstore.host.reads.rounds import ReadRounds
 from kvstore.host.reads.shared_rounds import SharedRounds
 from kvstore.operations import Found, Get, Result
-from kvstore.replica.direct_reads import stop_damaged
 from kvstore.replica.environment import Environment
 from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import ROUNDS_MAX
@@ -259,7 +258,7 @@ class GetQueue:
         try:
             results = state.read(shard.descriptor.version, operations)
         except DamagedRecord as error:
-            stop_damaged(shard.replica, error)
+            shard.replica.report_damage(error)
             return HANDED_BACK
         if results is None or results[0] is LOCKED:
             return HANDED_BACK

@@ -59,7 +59,7 @@ class ShardSplit:
             key = find_balance(self._leader().splits.key_sample.keys, descriptor)
         if key is not None and keyspace_prefix(descriptor.keyspace) + key == descriptor.end:
             return Done(0, key)
-        with reading(self._leader(), background=True):
+        with reading(self._leader()):
             cut = await self._cut(descriptor, key)
         child = await new_id()
         await self._command(Split(descriptor.version, descriptor.conf, cut.key, child, cut.left_bytes))
