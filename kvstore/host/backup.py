@@ -180,6 +180,8 @@ class ShardBackups:
         state = replica.state
         if not self._lives(replica) or state is None:
             raise ReplicaStopped("the replica is stopped or still catching up")
+        if replica.has_damage and not replica.is_only_voter:  # a last copy's damage may lie outside the backup
+            raise ReplicaStopped("the replica is damaged")
 
         version = state.descriptor.version
 

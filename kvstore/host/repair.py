@@ -41,8 +41,7 @@ class Repairs:
         self._damaged: dict[int, ShardState] = {}  # by group: states that still serve
         self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
         self._replaceable: dict[int, Replica] = {}  # by group: the leader's copy was found intact
-        self._hand_overs = 0  # attempts since all was last repaired
-        self._hand_over_at_ms = 0
+        self._hand_overs: dict[int, tuple[int, int]] = {}  # by damaged group: the attempts, and the time of the next
         self._is_following = False  # some finding is not repaired yet
         # Set by the scrub:
         self.files_suspect = False
@@ -105,7 +104,7 @@ class Repairs:
     def found_intact(self, groups: Collection[int]) -> None:
         """A whole pass found no damage in these groups. A last copy can lose its damage as its history expires."""
         for group in groups:
-            if (replica := self._core.replicas.get(group)) is not None and _is_only_voter(replica):
+            if (replica := self._core.replicas.get(group)) is not None and replica.is_only_voter:
                 self._damaged.pop(group, None)
                 replica.has_damage = False
 
@@ -128,33 +127,33 @@ class Repairs:
             self.on_damage()
 
     def _advance(self, now_ms: int) -> None:
-        hand_over, handed = now_ms >= self._hand_over_at_ms, False
         for group, state in tuple(self._damaged.items()):
             replica = self._core.replicas.get(group)
             if replica is None or replica.state is not state or replica.corrupt:
                 del self._damaged[group]
+                self._hand_overs.pop(group, None)
             elif replica.is_leader:
-                handed |= hand_over and self._hand_over(replica)
+                self._hand_over(replica, now_ms)
             elif replica.raw.leader_id and self.may_rebuild(replica):
                 replica.stop_for_rebuild("damaged data on disk")
-        if handed:
-            self._hand_overs += 1
-            elections = min(2**self._hand_overs, HAND_OVER_ELECTIONS_MAX)
-            self._hand_over_at_ms = now_ms + elections * self._environment.config.election_ms
         for group, index in tuple(self._bad_entries.items()):
             if self._compact_past(group, index):
                 del self._bad_entries[group]
 
-    def _hand_over(self, leader: Replica) -> bool:
+    def _hand_over(self, leader: Replica, now_ms: int) -> None:
         """Try the followers in turn, since one may be damaged too. One that waits for a snapshot cannot take over."""
+        attempts, due_ms = self._hand_overs.get(leader.group, (0, 0))
+        if now_ms < due_ms:
+            return
         progress = leader.raw.status().progress
         able = [peer for peer in sorted(leader.raw.voter_peers) if progress[peer].state == ProgressState.REPLICATE]
         for turn in range(len(able)):
-            target = able[(self._hand_overs + turn) % len(able)]
+            target = able[(attempts + turn) % len(able)]
             if leader.transfer_away(but=[peer for peer in progress if peer != target]):
+                pause_ms = min(2 << attempts, HAND_OVER_ELECTIONS_MAX) * self._environment.config.election_ms
+                self._hand_overs[leader.group] = attempts + 1, now_ms + pause_ms
                 self._core.mark(leader)
-                return True
-        return False
+                return
 
     def _compact_past(self, group: int, index: int) -> bool:
         """Return whether the entry is gone, or goes with the replica."""
@@ -184,7 +183,6 @@ class Repairs:
                 health.advance(finding, repair)
         if not health.unrepaired():
             self._is_following = False
-            self._hand_overs = self._hand_over_at_ms = 0
             self.on_repaired()
 
     def _repair_of(self, finding: Finding) -> Repair:
@@ -196,12 +194,9 @@ class Repairs:
             return Repair.REBUILDING
         waits = group in self._damaged or replica.corrupt
         if waits or replica.healing.damaged:
-            return Repair.NO_COPY if _is_only_voter(replica) else Repair.WAITING if waits else Repair.REBUILDING
+            return Repair.NO_COPY if replica.is_only_voter else Repair.WAITING if waits else Repair.REBUILDING
         if group in self._bad_entries:
             return Repair.WAITING
+        if self.files_suspect:  # after a crash in the middle of a rebuild, the old data may still be in place
+            return finding.repair
         return Repair.REBUILT if finding.repair == Repair.REBUILDING else Repair.CLEARED
-
-
-def _is_only_voter(replica: Replica) -> bool:
-    conf = replica.raw.conf_state
-    return {*conf.voters, *conf.voters_outgoing} == {replica.replica_id}

@@ -135,6 +135,11 @@ class Replica:
         return self.raw.role == _LEADER and not self.failed
 
     @property
+    def is_only_voter(self) -> bool:
+        conf = self.raw.conf_state
+        return {*conf.voters, *conf.voters_outgoing} == {self.replica_id}
+
+    @property
     def leads(self) -> ShardDescriptor | None:
         """The descriptor, if this replica leads and has applied all earlier terms, so that it is authoritative."""
         state = self.state

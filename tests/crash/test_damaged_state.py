@@ -97,11 +97,9 @@ async def test_damage_of_the_only_replica_destroys_nothing_else(tmp_path: Path) 
         await cluster.wait_ready()
         async with cluster.client() as kv:
             assert await kv.get(b"key-000") == written[b"key-000"]
-            with pytest.raises(KVError, match="stopped"):
+            with pytest.raises(KVError, match="damaged"):
                 await kv.get(b"marked", timeout=1)
-        row = await cluster.replica("n1")
-        assert row is not None
-        assert row["role"] == "failed"
+            assert await kv.get(b"key-001") == written[b"key-001"]
         (finding,) = (await cluster.get("n1", "/v1/status"))["disk"]["findings"]
         assert "marked" in finding["detail"] and finding["repair"] == "no_copy"
         assert await cluster.get("n1", "/healthz") is not None

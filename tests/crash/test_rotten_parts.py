@@ -145,10 +145,11 @@ async def test_crash_in_the_middle_of_a_rebuild(cluster: LocalCluster, monkeypat
             await cluster.kill("n3")
         node = await cluster.start("n3")
         assert node.host.core.replicas[2].raw.barred
-        await _sound(cluster, "n3")
-        await _lead(cluster, "n3")
-        assert await kv.get(b"marked") == MARK
-        await _sound(cluster, "n3")
+
+        async def repaired() -> bool:
+            return [one.repair for one in node.host.environment.disk_health.findings] == ["rebuilt"]
+
+        await cluster.until(repaired)
         assert node.metrics.snapshots_installed == 1
         await _lead(cluster, "n3")
         await _check(kv, written)

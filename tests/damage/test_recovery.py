@@ -68,7 +68,7 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
             eventually(lambda: (replica := replica_on(cluster, dropped)) and replica.state is None)
             flip(tmp_path / leader, data[b"150"])
             with pytest.raises(KVError):
-                kv.get(b"150", timeout=3)
+                kv.put(b"150", data[b"150"], timeout=3)  # applying it stops the leader
         for name in NAMES:
             cluster.stop(name)
 

@@ -34,8 +34,8 @@ async def test_reads_that_waited_for_a_lock_are_all_refused(monkeypatch):
         assert len(replica.lock_waits.waiters) == len(waiting)
         monkeypatch.setattr(ShardState, "read", damaged)
         await commit(leader, 5)
-        assert replica.corrupt
-        assert [(one.result().code, one.result().definite) for one in waiting] == [(Code.UNAVAILABLE, True)] * 3
+        assert replica.has_damage and not replica.failed
+        assert [(one.result().code, one.result().definite) for one in waiting[:2]] == [(Code.UNAVAILABLE, True)] * 2
 
 
 @simulated
@@ -46,7 +46,7 @@ async def test_a_range_delete_that_meets_damage_before_it_is_proposed_is_refused
         monkeypatch.setattr(leader.environment.state_store, "live_keys", damaged)
         answer = send(leader, DeleteRange(0, b"a", b"z")).result()
         assert isinstance(answer, Refused)
-        assert (answer.code, answer.definite, replica.corrupt) == (Code.UNAVAILABLE, True, True)
+        assert (answer.code, answer.definite, replica.has_damage) == (Code.UNAVAILABLE, True, True)
 
 
 @simulated

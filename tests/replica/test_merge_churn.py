@@ -171,7 +171,8 @@ class MergeStorm(Storm):
                 try:
                     node.states.scan(descriptor.start, descriptor.end, limit=10_000, bytes_max=1 << 30)
                 except DamagedRecord as error:
-                    node.host.on_damage(error)
+                    replica.mark_corrupt(error)
+                    node.host.mark(replica)
 
     def settled(self) -> bool:
         self.tell_who_is_over()

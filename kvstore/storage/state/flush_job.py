@@ -128,12 +128,13 @@ class FlushJob:
                 if type(record) is BlindPut:
                     try:
                         old = txn.get(place)
-                        record = data[key] = record.on(None if old is None else records.decode_data(stored, old))
+                        below = None if old is None else records.decode_data(stored, old)
                     except FileDamaged:
                         raise
                     except DamagedRecord:
                         self._store_unresolved(txn, key, record)
                         continue
+                    record = data[key] = record.on(below)
                 else:
                     old = unverified(place)  # only its size matters
                 raw = None if record is None else records.encode_data(stored, record)
