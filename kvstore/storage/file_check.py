@@ -12,6 +12,7 @@ import os
 import stat
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -21,11 +22,11 @@ from kvstore.base.errors import StartedTooEarly
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.inventory.audit import audit_all, find_commit
-from kvstore.storage.inventory.blocks import LOG_LAYOUT, STATE_LAYOUT, Layout
+from kvstore.storage.inventory.blocks import END, LOG_LAYOUT, STATE_LAYOUT, Layout
 from kvstore.storage.inventory.salvage import salvage
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE
 from kvstore.storage.lmdb_file import DATA_FILE, readable_metas
-from kvstore.storage.lmdb_pages import BadPage, Meta, PageFile, Tree, check_allocation
+from kvstore.storage.lmdb_pages import BadPage, Leaves, Meta, PageFile, Tree, check_allocation
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.private_files import FILE_MODE
 
@@ -129,15 +130,23 @@ def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> 
     with PageFile(path) as file:
         metas = [meta for meta in readable_metas(file, path) if meta.transaction]
         for meta in metas:
-            tree = Tree(file, meta)
-            try:
-                listed_to = _listed_to(tree, meta, layout, shared=shared)
-                if not listed_to and meta is not metas[0]:
-                    break  # nothing could prove that its pages have not been reused
-                return _copy(folder, tree, layout, listed_to), len(metas) == 2 and meta is metas[0]
-            except FileDamaged as error:
-                logger.warning("transaction %d cannot be saved: %s", meta.transaction, error)
+            for open_tree in (Tree, partial(_complete_leaves, layout=layout)):
+                try:
+                    tree = open_tree(file, meta)
+                    listed_to = _listed_to(tree, meta, layout, shared=shared)
+                    if listed_to or meta is metas[0]:  # otherwise nothing could prove that no page has been reused
+                        return _copy(folder, tree, layout, listed_to), len(metas) == 2 and meta is metas[0]
+                except (FileDamaged, BadPage) as error:
+                    logger.warning("can't copy transaction %d: %s", meta.transaction, error)
     raise DirectoryLost(f"{path} is damaged beyond repair: {reason}", file=layout.file)
+
+
+def _complete_leaves(file: PageFile, meta: Meta, *, layout: Layout) -> Tree:
+    """The records behind a damaged branch page. Raises FileDamaged or BadPage unless they match the inventory."""
+    leaves = Leaves(file, meta)
+    if _listed_to(leaves, meta, layout, shared=False) != END or any(audit_all(leaves, layout, END)):
+        raise layout.broken("its leaf pages do not match its inventory")
+    return leaves
 
 
 def _copy(folder: Path, tree: Tree, layout: Layout, listed_to: bytes) -> int:

@@ -16,9 +16,10 @@ import mmap
 import os
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from operator import lt
 from pathlib import Path
 
@@ -384,6 +385,33 @@ class Tree:
         return int(count)
 
 
+class Leaves(Tree):
+    """A tree without its branch pages: every leaf that is not listed as free, in the order of its keys.
+
+    Only the inventory can tell whether these are all, and the right ones.
+    """
+
+    def __init__(self, file: PageFile, meta: Meta) -> None:
+        """Reads the whole file. Raises BadPage if the lists of free pages are damaged."""
+        super().__init__(file, meta)
+        free = Tree(file, meta, free=True)
+        unused = {page for pages in chain(_free_lists(free, meta), free.pages(overflow=True)) for page in pages}
+        found = []
+        for page in range(META_PAGES, self._pages):
+            if page not in unused:
+                with suppress(BadPage):
+                    found.append((self._leaf(page, b"", None)[2][0], page))
+        found.sort()
+        self._starts, self._numbers = [start for start, _ in found], [page for _, page in found]
+
+    def _leaves(
+        self, low: bytes, on_bad: OnBadPage, on_branch: Callable[[int], None]
+    ) -> Iterator[tuple[int, bytes, bytes | None]]:
+        starts = self._starts
+        for at in range(max(bisect_right(starts, low) - 1, 0), len(starts)):
+            yield self._numbers[at], starts[at], starts[at + 1] if at + 1 < len(starts) else None
+
+
 def check_allocation(file: PageFile, meta: Meta, *, overflow: bool) -> Iterator[None]:
     """Check in steps that each page is either in use or free, once. Raises BadPage.
 
@@ -410,20 +438,24 @@ def check_allocation(file: PageFile, meta: Meta, *, overflow: bool) -> Iterator[
             yield
         if expected:
             raise BadPage(where, "has invalid page counts")
-    previous = -1
-    for some in free.steps(b""):
-        for key, raw in some:
-            freed_by = _U64.unpack(key)[0] if len(key) == _U64.size else -1
-            if not previous < freed_by <= meta.transaction or not raw or len(raw) % _U64.size:
-                raise BadPage(meta.free.page, "leads to an invalid list of free pages")
-            previous = freed_by
-            numbers = memoryview(raw).cast("Q")
-            if numbers[0] >= len(numbers):  # LMDB would take whatever follows the list for free pages
-                raise BadPage(meta.free.page, "leads to a list of free pages that is shorter than its count")
-            listed = numbers[1 : 1 + numbers[0]]
-            for page in listed:
-                take(page)
-            unlisted -= len(listed)
+    for listed in _free_lists(free, meta):
+        for page in listed:
+            take(page)
+        unlisted -= len(listed)
         yield
     if unlisted:
         raise BadPage(meta.free.page, f"leads to lists of free pages that are off by {unlisted}")
+
+
+def _free_lists(free: Tree, meta: Meta) -> Iterator[Sequence[int]]:
+    """The numbers of the free pages, by the transaction that freed them. Raises BadPage."""
+    previous = -1
+    for key, raw in chain.from_iterable(free.steps(b"")):
+        freed_by = _U64.unpack(key)[0] if len(key) == _U64.size else -1
+        if not previous < freed_by <= meta.transaction or not raw or len(raw) % _U64.size:
+            raise BadPage(meta.free.page, "leads to an invalid list of free pages")
+        previous = freed_by
+        numbers = memoryview(raw).cast("Q")
+        if numbers[0] >= len(numbers):  # LMDB would take whatever follows the list for free pages
+            raise BadPage(meta.free.page, "leads to a list of free pages that is shorter than its count")
+        yield numbers[1 : 1 + numbers[0]]

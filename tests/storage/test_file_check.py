@@ -90,6 +90,7 @@ def test_a_repaired_file_is_sound_and_gives_no_wrong_answer(tmp_path, kind, harm
         try:
             rewrite = repair_file(work, shared=False)
         except DirectoryLost:
+            assert kind == Kind.LEAF, damage
             assert problems and (work / DATA_FILE).read_bytes() == (folder / DATA_FILE).read_bytes(), damage
         else:
             assert not map_pages((work / DATA_FILE).read_bytes()).faults, damage
@@ -97,6 +98,7 @@ def test_a_repaired_file_is_sound_and_gives_no_wrong_answer(tmp_path, kind, harm
             assert any(all(state.get(key) == raw for key, raw in answers.items()) for state in states), damage
             lost = len({*states[0], *states[1]}) - len(answers)
             assert problems or not lost, damage
+            assert kind not in (Kind.BRANCH, Kind.FREE_LIST) or answers.items() >= states[1].items(), damage
             assert rewrite is None or (work / DAMAGED_FILE).exists() or not lost, damage
             repaired += 1
         shutil.rmtree(work.parent)
