@@ -17,7 +17,7 @@ from kvstore.operations import (
 from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import BULK, lane_of
-from kvstore.replica.direct_reads import refuse_damaged
+from kvstore.replica.direct_reads import read_footprints, refuse_damaged
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
@@ -25,7 +25,9 @@ from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
     try:
-        if not frame.session:
+        if replica.has_damage and replica.is_leader:
+            read_footprints(replica, operations)
+        elif not frame.session:
             _read_ahead(replica, operations)
         request = replica.stage_write(frame, operations, reply)
     except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
