@@ -42,9 +42,9 @@ BUGS = (
                 "kvstore.replica.read_path:add_read",
                 "if not (replica.is_leader and state is not None) and",
                 "if replica.state is not None and not replica.failed and not replica.is_leader:\n"
-                "                _serve(replica, request)\n"
-                "                return None\n"
-                "            if not (replica.is_leader and state is not None) and",
+                "            _serve(replica, request)\n"
+                "            return None\n"
+                "        if not (replica.is_leader and state is not None) and",
             ),
         ),
         world=Store("register", ("transfer", "slow", "restart", "partition-one"), _BY_ROUNDS),

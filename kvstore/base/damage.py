@@ -24,6 +24,7 @@ NO_SHARD = 0
 
 class Repair(StrEnum):
     WAITING = "waiting"  # for another replica to lead the shard with an intact copy
+    CHECKING = "checking"  # a rewritten file lacks records, and the scrub is looking for their shards
     REBUILDING = "rebuilding"  # the replica is receiving its data again
     NO_COPY = "no_copy"  # the shard has no other voter, so only a backup can help
     REBUILT = "rebuilt"  # the replica has received its data and votes again
@@ -34,7 +35,7 @@ class Repair(StrEnum):
 
     @property
     def is_done(self) -> bool:
-        return self not in (Repair.WAITING, Repair.REBUILDING, Repair.NO_COPY)
+        return self not in (Repair.WAITING, Repair.CHECKING, Repair.REBUILDING, Repair.NO_COPY)
 
 
 class Finding(msgspec.Struct, kw_only=True):

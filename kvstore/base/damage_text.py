@@ -13,6 +13,7 @@ RECENT_MS = 3 * 86_400_000  # how long repaired damage is reported; enough to ou
 
 _REPAIRS: Mapping[str, str] = {
     Repair.WAITING: "the replica waits for an intact one to lead",
+    Repair.CHECKING: "the file was rewritten, and is being checked for shards that lost records",
     Repair.REBUILDING: "the replica is being rebuilt",
     Repair.NO_COPY: "there is no other replica, so only a backup can help",
     Repair.REBUILT: "the replica was rebuilt",

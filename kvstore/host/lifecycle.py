@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
-from kvstore.base.damage import LOG_FILE, STATE_FILE, Repair
+from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.base.versions import SINCE, Feature
@@ -137,7 +137,7 @@ class Lifecycle:
             return make_replica(self.environment, group, log, None)
         if log.identity.damaged_at != damaged_at:
             lost = f"the log entries after index {log.last_index()} are lost"
-            environment.disk_health.add(LOG_FILE, group, lost, Repair.REBUILDING)
+            environment.disk_health.add(environment.log_store.damaged_file, group, lost, Repair.REBUILDING)
         if not _holds(log, image):
             environment.log_store.submit(
                 [LogWrite(group=group, reset=(image.applied_index, image.applied_term))], nobody_waits

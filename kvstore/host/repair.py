@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 
-from kvstore.base.damage import STATE_FILE, Finding, Repair
+from kvstore.base.damage import NO_SHARD, STATE_FILE, Finding, Repair
 from kvstore.base.damage_text import repair_text
 from kvstore.base.errors import DamagedRecord
 from kvstore.host.core import HostCore
@@ -187,6 +187,8 @@ class Repairs:
 
     def _repair_of(self, finding: Finding) -> Repair:
         group = finding.shard
+        if group == NO_SHARD:
+            return Repair.CHECKING if self.files_suspect else Repair.REWRITTEN
         replica = self._core.replicas.get(group)
         if replica is None:
             return finding.repair if self._lifecycle.is_returning(group) else Repair.REMOVED

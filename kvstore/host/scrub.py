@@ -45,7 +45,7 @@ class _Interrupted(Exception):
 
 
 class Scrubber:
-    """One per node. `run` ends with FileDamaged if a file has to be written again."""
+    """One per node. Make it before the host starts. `run` ends with FileDamaged if a file has to be written again."""
 
     def __init__(self, host: HostDriver, log: EnvLogStore, state: EnvStateStore, *, suspect: bool) -> None:
         self._environment = host.environment
@@ -68,6 +68,8 @@ class Scrubber:
         self._wanted.set()
 
     async def run(self) -> None:
+        if self._health.unrepaired():  # loading the replicas may have found more
+            self.suspect()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._seconds_until_due()):

@@ -6,14 +6,15 @@ Invariant: no guarantee depends on the file. Without it, the node scrubs at once
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
 
-from kvstore.base.damage import DiskHealth, Finding, ScrubProgress
+from kvstore.base.damage import NO_SHARD, DiskHealth, Finding, Repair, ScrubProgress
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
+from kvstore.storage.file_check import Rewrite
 from kvstore.system.private_files import create_private
 
 logger = logging.getLogger(__name__)
@@ -37,9 +38,20 @@ def load_health(path: Path | None, wall_ms: Callable[[], int]) -> DiskHealth:
     except FileNotFoundError:
         pass
     except (OSError, DamagedRecord) as error:
-        logger.warning("ignoring %s: %s", path, error)
+        logger.warning("%s is damaged, and its earlier findings are lost: %s", path, error)
+        health.add(path.name, NO_SHARD, "the earlier findings are lost", Repair.REWRITTEN)
+        _save(path, health)
     health.on_change = lambda: _save(path, health)
     return health
+
+
+def add_rewrites(health: DiskHealth, rewrites: Iterable[Rewrite]) -> None:
+    """A file that lost records counts as repaired only once the scrub has found their shards (host/repair)."""
+    for rewrite in rewrites:
+        known = any(one.file == rewrite.file and one.shard == NO_SHARD for one in health.findings)
+        if rewrite.lost_records is not None or not (known and health.unrepaired()):
+            repair = Repair.REWRITTEN if rewrite.lost_records == 0 else Repair.CHECKING
+            health.add(rewrite.file, NO_SHARD, rewrite.reason, repair)
 
 
 def _save(path: Path, health: DiskHealth) -> None:

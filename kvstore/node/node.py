@@ -47,7 +47,7 @@ from kvstore.node.credentials import Credentials
 from kvstore.node.full_disk import watch_disk
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
-from kvstore.node.health_file import load_health
+from kvstore.node.health_file import add_rewrites, load_health
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
 from kvstore.node.member_file import MemberFile
@@ -229,6 +229,7 @@ class Node:
         self.exits.push_async_callback(peers.close)
         transport = self.make_transport()
         self._host = host = HostDriver(environment, on_fatal=self.on_fatal)
+        scrubber = Scrubber(host, stores.log, stores.state, suspect=stores.was_checked or bool(stores.rewrites))
 
         self.http = server = self.make_server()
         self.exits.push_async_callback(server.close)
@@ -282,7 +283,7 @@ class Node:
         add_storage_gauges(self.metrics, stores.log, stores.state, stores.space)
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
         self._start_cluster_tasks(coordinator, placement_service, membership)
-        self._start_disk_tasks(environment, stores)
+        self._start_disk_tasks(environment, stores, scrubber)
 
     def _bind_etcd(self) -> None:
         if not self.config.etcd_listen:
@@ -359,9 +360,8 @@ class Node:
             self._spawn(self.etcd.open_listeners(), "etcd-listeners")
             self._spawn(self.etcd.urls.run(), "etcd-urls")
 
-    def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
+    def _start_disk_tasks(self, environment: Environment, stores: NodeStores, scrubber: Scrubber) -> None:
         self._spawn(watch_disk(self.host, environment, stores), "disk-watch")
-        scrubber = Scrubber(self.host, stores.log, stores.state, suspect=stores.was_checked)
         self._spawn(scrubber.run(), "scrub")
         self._spawn(scrubber.watch_writers(), "writer-watch")
         self.exits.callback(asyncio.get_running_loop().call_later(STABLE_SECONDS, stores.on_stable).cancel)
@@ -483,8 +483,7 @@ class Node:
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.disk_health = load_health(stores.health_file, self.clock.wall_ms)
-        for rewrite in stores.rewrites:
-            environment.disk_health.add(rewrite.file, NO_SHARD, rewrite.reason, Repair.REWRITTEN)
+        add_rewrites(environment.disk_health, stores.rewrites)
         return environment
 
     def _make_router(

@@ -73,4 +73,6 @@ def reading(replica: Replica) -> Iterator[None]:
 
 def _message(replica: Replica) -> str:
     """The cause is left out: it may quote a key that the caller has no access to."""
+    if replica.is_only_voter:
+        return f"the only copy of shard {replica.group} is damaged; run `kvctl doctor`"
     return f"this node's copy of shard {replica.group} is damaged; try another node, or run `kvctl doctor`"

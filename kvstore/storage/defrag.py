@@ -74,8 +74,10 @@ class DefragJob:
         except KVError as error:
             self._error = error
         except (OSError, lmdb.Error) as error:
-            limit = explain_limit(error, self._folder.parent)
-            self._error = (Unavailable if limit else CopyDamaged)(f"can't copy {path}: {limit or error}")
+            if limit := explain_limit(error, self._folder.parent):
+                self._error = Unavailable(f"can't copy {path}: {limit}")
+            else:
+                self._error = CopyDamaged(f"can't copy {path}, which may be damaged; see `kvctl doctor`: {error}")
         finally:
             (self._folder / COPY_FILE).unlink(missing_ok=True)
 

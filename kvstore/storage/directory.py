@@ -36,7 +36,7 @@ from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.file_check import Rewrite, has_inventory, repair_file
+from kvstore.storage.file_check import Rewrite, earlier_rewrite, has_inventory, repair_file
 from kvstore.storage.format_file import (
     FORMAT,
     FORMAT_COPY,
@@ -87,7 +87,7 @@ class DataDirectory:
         self._in_use: set[str] = set()  # LOG, STATE
         self.marker = SuspectMarker(path)
         self.was_checked = False  # every page was read when it was opened
-        self.rewrites: list[Rewrite] = []  # by that check
+        self.rewrites: list[Rewrite] = []  # by that check, or by an earlier one whose shards may still lack records
 
     @classmethod
     def open(
@@ -131,11 +131,12 @@ class DataDirectory:
             folder, file = self.path / part, f"{part}/{DATA_FILE}"
             if not (folder / DATA_FILE).exists():
                 raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}", file=file)
+            rewrite = None
             if self.was_checked:
                 logger.warning("checking every page of %s", folder / DATA_FILE)
-            elif part == STATE or not self.is_shared or has_inventory(folder):
-                continue
-            if rewrite := repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, "")):
+            if self.was_checked or (part == LOG and self.is_shared and not has_inventory(folder)):
+                rewrite = repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, ""))
+            if rewrite := rewrite or earlier_rewrite(folder):
                 self.rewrites.append(rewrite)
         if self.was_checked:
             marker.clear()

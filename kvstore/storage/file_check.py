@@ -43,7 +43,7 @@ class Rewrite:
 
     file: str
     reason: str
-    lost_records: int
+    lost_records: int | None  # None if an earlier process rewrote it, and did not see the repair through
 
 
 def layout_of(folder: Path) -> Layout:
@@ -91,6 +91,13 @@ def has_inventory(folder: Path) -> bool:
     with PageFile(folder / DATA_FILE) as file:
         metas = file.newest_first()
         return bool(metas and _listed_to(Tree(file, metas[0]), metas[0], layout_of(folder), shared=True))
+
+
+def earlier_rewrite(folder: Path) -> Rewrite | None:
+    """The damaged file that is still kept is the durable sign that shards may lack records."""
+    if not (folder / DAMAGED_FILE).exists():
+        return None
+    return Rewrite(layout_of(folder).file, "its repair was interrupted", None)
 
 
 def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | None:

@@ -123,6 +123,10 @@ class LogStore(Protocol):
         """
 
     @property
+    def damaged_file(self) -> str:
+        """The file to blame if `open_group` finds that entries are lost."""
+
+    @property
     def queued_bytes(self) -> int: ...
     @property
     def wait_seconds(self) -> float:

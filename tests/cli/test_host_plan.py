@@ -148,6 +148,7 @@ def test_a_single_node_moves_whole_wherever_the_move_is_interrupted(tmp_path, mo
     assert sorted(os.listdir(tmp_path / "node-1")) == [
         "FORMAT",
         "FORMAT.copy",
+        "SUSPECT",
         "log",
         "policy",
         "recovery-1.json",

@@ -87,6 +87,24 @@ async def test_after_a_crash_the_files_are_checked_and_a_last_copy_is_kept(tmp_p
             await kv.put(b"new", b"1")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("health", ["kept", "not written yet"])
+async def test_a_restart_after_the_rewrite_does_not_end_the_repair(tmp_path, health):
+    async with ProcessCluster(tmp_path, flags=(*FLAGS, "--scrub-seconds", "0")) as cluster:
+        await fill(cluster)
+        node = cluster["n3"]
+        node.send(signal.SIGABRT)
+        await node.ended()
+        zero_pages(node, b"key-0500")
+        await node.start("--scrub-rate", "4096")
+        await repairs_are(cluster, "n3", [(0, "checking")])
+        await node.kill()
+        if health != "kept":
+            (node.data / "HEALTH").unlink()
+        await node.start()
+        await repairs_are(cluster, "n3", [(0, "rewritten"), (2, "rebuilt")])
+
+
 SPIN = """
 import asyncio, os, pathlib, sys
 from kvstore.storage.suspect_marker import SuspectMarker

@@ -76,6 +76,7 @@ class LeftInJournal:
     stamp: bytes
     epoch: int  # journal epoch; 0 = no journal yet
     writes: list[GroupWrite]
+    is_whole: bool = True  # otherwise some entries are damaged
 
     @classmethod
     def read(cls, env: lmdb.Environment, files: JournalFiles) -> LeftInJournal:
@@ -88,7 +89,9 @@ class LeftInJournal:
             return cls(stamp, 0, [])
         epoch, stored = records.decode_struct(_JOURNAL_KEY, raw, tuple[int, int])
         found = recover(files, stamp=stamp, epoch=epoch, stored=stored)
-        return cls(stamp, epoch, [write for record in found for write in record.writes])
+        return cls(
+            stamp, epoch, [write for record in found for write in record.writes], all(one.whole for one in found)
+        )
 
     def apply(self, txn: InventoryWriter) -> int:
         """Apply the writes, then record and return the next journal epoch."""
@@ -389,6 +392,7 @@ class JournaledEnv:
     def _replay(self, segment_bytes: int) -> Journal:
         """Apply outstanding records to LMDB and start a new journal epoch. Raises StartRefused, DirectoryLost."""
         left = LeftInJournal.read(self.env, self._files)
+        self.replayed_damage = not left.is_whole
         try:
             # Create the files before LMDB refers to them. The old records stay intact until the commit.
             journal = Journal(self._files, stamp=left.stamp, epoch=left.epoch + 1, segment_bytes=segment_bytes)

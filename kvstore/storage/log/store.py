@@ -22,6 +22,7 @@ from typing import Any
 import lmdb
 import msgspec
 
+from kvstore.base.damage import JOURNAL_FILE
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import JOURNAL_STORE_BYTES, LMDB_MAP_BYTES, LOG_CACHE_BYTES
 from kvstore.base.versions import ClusterVersion
@@ -99,6 +100,10 @@ class EnvLogStore(ABC):
     @property
     def inspections(self) -> Inspections:
         return self.journaled.inspections
+
+    @property
+    def damaged_file(self) -> str:
+        return JOURNAL_FILE if self.journaled.replayed_damage else _FILE
 
     @property
     def is_writing(self) -> bool:
