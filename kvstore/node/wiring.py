@@ -65,7 +65,7 @@ def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
         handlers.add(kind, coordinator.commit, when=coordinator.is_needed)
     handlers.complete = coordinator.complete
     handlers.add(TakeTurn, TurnQueue().take)
-    shards.spawn(Resolver(shards, Finisher(shards)).run())
+    shards.spawn(Resolver(shards, Finisher(shards, background=True)).run())
 
     # Leases
     shards.spawn(LeaseSweeper(shards).run())

@@ -57,7 +57,7 @@ class Coordinator:
     def __init__(self, shards: Shards, admission: CommitAdmission) -> None:
         self._shards = shards
         self._admission = admission
-        self._finishers = Finisher(shards), Finisher(shards)
+        self._finishers = Finisher(shards), Finisher(shards, background=True)
 
     def is_needed(self, keyspace: int, operation: Txn | Batch) -> bool:
         """During an upgrade the request goes to its shard, which may have its result from before a split."""
