@@ -39,6 +39,14 @@ class NodeView:
     def leads(self) -> tuple[int, ...]:
         return tuple(shard for shard, replica in self.replicas.items() if replica.role == "leader")
 
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether a replica has stopped, does not vote or is damaged. Its shard may not survive another restart."""
+        findings = self.raw.get("disk", {}).get("findings", ())
+        return any(not one["repaired_ms"] for one in findings) or any(
+            row.get("problem") or row.get("damaged") for row in self.raw.get("shards", ())
+        )
+
 
 def node_view(status: Mapping[str, Any], *, name: str, address: str) -> NodeView:
     """From the answer to GET /v1/status."""

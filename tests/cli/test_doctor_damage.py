@@ -4,6 +4,7 @@ import pytest
 
 from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.damage_text import RECENT_MS, repair_text
+from kvstore.cli.cluster_status import node_view
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.observed import Trouble
@@ -115,3 +116,37 @@ def test_the_command_reports_another_nodes_damage():
         output = Kvctl(endpoints_of(cluster))("doctor", exit_code=1).stdout
     assert "damage on the disk of n3 was repaired: state/data.mdb, shard 2: the replica was rebuilt" in output
     assert r"key \x1b[31m" in output
+
+
+@pytest.mark.parametrize(
+    ("status", "awaits"),
+    [
+        ({"shards": [{"id": 2}]}, False),  # an earlier release
+        ({"shards": [{"id": 2, "problem": "", "damaged": False}], "disk": disk(damage("rebuilt"))}, False),
+        ({"shards": [{"id": 2, "problem": "damaged data on disk"}]}, True),
+        ({"shards": [{"id": 2, "damaged": True}]}, True),
+        ({"shards": [{"id": 2}], "disk": disk(damage("rebuilt"), damage("no_copy"))}, True),
+    ],
+)
+def test_which_nodes_await_a_repair(status, awaits):
+    assert node_view(status, name="n1", address="").awaits_repair is awaits
+
+
+@pytest.mark.slow
+def test_status_is_not_healthy_until_the_repair():
+    """A rolling upgrade waits for it before it stops the next node."""
+
+    async def find(cluster):
+        cluster.nodes["n3"].host.environment.disk_health.add(STATE_FILE, 2, "a record", Repair.WAITING)
+
+    async def repair(cluster):
+        health = cluster.nodes["n3"].host.environment.disk_health
+        health.advance(health.findings[0], Repair.REBUILT)
+
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
+        on_loop(cluster, find)
+        assert ctl.json("status")["healthy"] is False
+        assert "awaiting a repair: n3" in ctl("status").stderr
+        on_loop(cluster, repair)
+        assert ctl.json("status")["healthy"] is True

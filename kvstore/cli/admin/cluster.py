@@ -53,7 +53,8 @@ async def status(target: Target) -> None:
         views = [_view_of(one) for one in reached]
         shards = await _with_unasked_leaders(rest, views)
     all_up = all(one.state in (UP, UNASKED) for one in reached)
-    healthy = all_up and bool(shards) and all(shard.leader for shard in shards)
+    damaged = [view.name for view in views if view.awaits_repair]
+    healthy = all_up and not damaged and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
             {
@@ -75,6 +76,8 @@ async def status(target: Target) -> None:
     for view in views:
         if view.up and not view.raw:
             note(f"no details of {view.name}: {view.note}")
+    if damaged:
+        note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
     if orphans:
         note(f"without a leader: shard {', '.join(orphans)}")
     if healthy:
