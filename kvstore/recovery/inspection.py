@@ -20,6 +20,7 @@ from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.recovery.ownership import keeping_owner
 from kvstore.recovery.survey import NotUsable, StoppedNode, require_data_directory, stopped_node
 
 SPARE_BYTES = 64 * MIB  # for replaying the journal
@@ -28,8 +29,9 @@ SPARE_BYTES = 64 * MIB  # for replaying the journal
 @contextlib.asynccontextmanager
 async def inspected_node(path: Path, warn: Callable[[str], None]) -> AsyncIterator[StoppedNode]:
     """The node must only be read. Raises NotUsable."""
-    require_data_directory(path)
+    owner = require_data_directory(path)
     async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(keeping_owner(path, owner))  # the lock file may be new
         copy = stack.enter_context(_copied(path, warn))
         try:
             node = await stack.enter_async_context(stopped_node(copy))

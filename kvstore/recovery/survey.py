@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces, take_next_number
 from kvstore.meta.policy import Policy, read_policy
 from kvstore.meta.shard_ids import take_next
+from kvstore.recovery.ownership import keeping_owner
 from kvstore.recovery.records import PolicySeen, RecordsSeen
 from kvstore.recovery.references import References, references_of
 from kvstore.recovery.replay import entries_after, is_structural, replayed
@@ -96,9 +98,13 @@ class StoppedNode:
     rewritten: tuple[str, ...] = ()  # for each file that was rewritten, what was wrong with it
 
 
-def require_data_directory(path: Path) -> None:
-    if not (path / "FORMAT").exists():
+def require_data_directory(path: Path) -> os.stat_result:
+    """Return the status of a file that belongs to the node's user."""
+    from kvstore.storage import directory  # needs POSIX, so other platforms are told that first
+
+    if not (file := path / directory.FORMAT).exists():
         raise NotUsable(f"{path} is not a kvstore data directory")
+    return file.stat()
 
 
 @contextlib.asynccontextmanager
@@ -112,7 +118,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     from kvstore.storage.log.store import LmdbLogStore
     from kvstore.storage.state.store import LmdbStateStore
 
-    require_data_directory(path)
+    owner = require_data_directory(path)
     loop = asyncio.get_running_loop()
     failed: asyncio.Future[BaseException] = loop.create_future()
 
@@ -120,7 +126,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
         if not failed.done():
             failed.set_result(error)
 
-    with contextlib.ExitStack() as stack:
+    with keeping_owner(path, owner), contextlib.ExitStack() as stack:
         try:
             directory = DataDirectory.open(path, map_bytes=LMDB_MAP_BYTES, verify=True)
             stack.callback(directory.close)

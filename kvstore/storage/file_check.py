@@ -97,7 +97,7 @@ def earlier_rewrite(folder: Path) -> Rewrite | None:
     """The damaged file that is still kept is the durable sign that shards may lack records."""
     if not (folder / DAMAGED_FILE).exists():
         return None
-    return Rewrite(layout_of(folder).file, "its repair was interrupted", None)
+    return Rewrite(layout_of(folder).file, "it was rewritten before this start", None)
 
 
 def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | None:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import shutil
 from types import SimpleNamespace
 
@@ -152,8 +153,16 @@ def test_damaged_pages_are_found_without_changing_them(tmp_path, monkeypatch):
             assert "set TMPDIR" in kvctl("recover", "survey", str(tmp_path / "n1"), exit_code=1).stderr
         assert digests(tmp_path) == before
 
+        owner = os.geteuid() or 65534  # root repairs the directory of a service's user
         for name in NAMES:
-            kvctl("recover", "apply", str(tmp_path / name), "--plan", plan, "--yes")
+            folder = tmp_path / name
+            for file in folder.rglob("*"):
+                os.chown(file, owner, -1)
+            (own := folder / "log" / "notes").touch()
+            kvctl("recover", "apply", str(folder), "--plan", plan, "--yes")
+            assert own.stat().st_uid == os.geteuid()
+            own.unlink()
+            assert [file for file in folder.rglob("*") if file.stat().st_uid != owner] == []
             cluster.start(name)
         cluster.wait_ready()
         with cluster.sync_client(timeout=30) as kv:
