@@ -79,7 +79,8 @@ class ReplacementAdmin:
         self._check_cluster(cluster)
         version = self._environment.cluster_version
         if not version.allows(Feature.SELF_REPLACEMENT):
-            return Verdict(obstacle=version.refusal(Feature.SELF_REPLACEMENT))
+            by_hand = "if the others cannot be restarted without it, replace it by hand (docs/operations.md)"
+            return Verdict(obstacle=f"{version.refusal(Feature.SELF_REPLACEMENT)}; {by_hand}")
         call = calls.replace_member(cluster=cluster, former=former, member=member, dry_run=dry_run)
         return await self._node.at_leader(META_SHARD, call)
 

@@ -56,6 +56,11 @@ def test_many_shards_make_one_finding():
     assert "30 shards (10, 11, 12, 13, 14, 15, ...)" in only("damage", found).what
 
 
+def test_repeated_repairs_are_counted():
+    found = seen(n2=disk(*(damage("rebuilt", found_ms=at_ms) for at_ms in range(15))))
+    assert "shard 2, 15 times" in only("damage_repaired", found).what
+
+
 def test_the_only_copy_is_restored_and_never_removed():
     found = seen(nodes=1)
     stopped = {"id": 2, "problem": "damaged data on disk", "role": "failed"}
@@ -63,6 +68,7 @@ def test_the_only_copy_is_restored_and_never_removed():
     assert [check for check, level in checks(found) if level == BAD] == ["damage"]
     finding = only("damage", found)
     assert any(step.startswith("kvctl restore BACKUP --only default --as") for step in finding.next)
+    assert finding.next[1].startswith("kvctl backup NEW")
     assert finding.why.endswith(r"a\x1b[2J\nb")
 
 
@@ -71,7 +77,7 @@ def test_two_damaged_replicas_stop_their_shard():
     assert checks(found) == [("damaged_quorum", BAD), ("damage", BAD), ("damage", BAD)]
     finding = only("damaged_quorum", found)
     assert finding.what == "shard 2 can't be read or written: damaged on n1, n2"
-    assert "docs/recovery.md" in finding.next[-1]
+    assert "restart n1, n2" in finding.next[0] and "docs/recovery.md" in finding.next[-1]
     assert [shard.trouble for shard in found.observed.shards] == [Trouble.NO_QUORUM, Trouble.REPLICA_DOWN]
     found.statuses = {"n3": {"shards": [{"id": 2, "role": "leader"}]}}  # so both are about to be rebuilt
     assert "damaged_quorum" not in dict(checks(found))

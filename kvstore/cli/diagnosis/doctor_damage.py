@@ -7,6 +7,7 @@ Invariant: a finding's detail may quote a key, so it is printed without control 
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -54,6 +55,7 @@ def _restore_steps(evidence: Evidence, name: str, found: Sequence[Damage]) -> li
     keyspaces = sorted({shard.keyspace for shard in evidence.observed.shards if shard.id in damaged})
     steps = [
         f"keep the data directory of {name}: it is the only copy",
+        "kvctl backup NEW  # if it succeeds, no current key is damaged, and restoring it loses nothing",
         "kvctl restore BACKUP  # a backup or an archive, into a new cluster on a good disk",
     ]
     if META_SHARD not in damaged:
@@ -133,8 +135,9 @@ def quorums(evidence: Evidence) -> Iterator[Finding]:
             why="the intact replicas are no majority and may lack acknowledged writes, so nothing is rebuilt from them",
             next=[
                 *start,
+                f"if it persists, restart {', '.join(bad)}: a stopped replica then votes again, and nothing is lost",
                 "keep every data directory, and do not remove these replicas or their nodes",
-                "if it persists: restore a backup, or kvctl recover --help; see docs/recovery.md",
+                "as a last resort: restore a backup, or kvctl recover --help; see docs/recovery.md",
             ],
         )
 
@@ -180,7 +183,9 @@ def _grouped(findings: Sequence[Damage]) -> list[list[Damage]]:
 
 def _place(found: Sequence[Damage]) -> str:
     shards = sorted({one["shard"] for one in found} - {NO_SHARD})
-    return place_text(found[0]["file"], NO_SHARD) + (f", {shards_text(shards)}" if shards else "")
+    place = place_text(found[0]["file"], NO_SHARD) + (f", {shards_text(shards)}" if shards else "")
+    times = max(Counter(one["shard"] for one in found).values())
+    return f"{place}, {times} times" if times > 1 else place
 
 
 def _repair(damage: Damage) -> str:

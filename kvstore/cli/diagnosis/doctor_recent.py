@@ -34,7 +34,8 @@ class Rule:
 RULES = (
     Rule(
         "replica_rebuilt", "rebuilds", WARNING, "replicas rebuilt because they differed from the majority",
-        "they may have served wrong results", "KvstoreReplicaRebuilt in docs/alerts.md",
+        "unless damage to their disks is reported, they may have served wrong results",
+        "KvstoreReplicaRebuilt in docs/alerts.md",
     ),
     Rule(
         "stall", "stalls", WARNING, "event loop stalls over 250 ms",
