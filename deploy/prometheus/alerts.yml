@@ -71,7 +71,7 @@ groups:
 
       - alert: KvstoreDiskDamaged
         # Summed, so that the time keeps counting while the repair moves from one state to the next.
-        expr: sum without (repair) (kvstore_disk_findings{repair=~"waiting|rebuilding|no_copy"}) > 0
+        expr: sum without (repair) (kvstore_disk_findings{repair=~"waiting|checking|rebuilding|no_copy"}) > 0
         for: 5m
         labels: {severity: page}
         annotations:
@@ -80,7 +80,7 @@ groups:
           runbook: docs/alerts.md#kvstorediskdamaged
 
       - alert: KvstoreDiskDamageRepaired
-        expr: kvstore_disk_findings{repair!~"waiting|rebuilding|no_copy"} > 0
+        expr: kvstore_disk_findings{repair!~"waiting|checking|rebuilding|no_copy"} > 0
         for: 1m
         labels: {severity: warn}
         annotations:

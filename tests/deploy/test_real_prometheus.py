@@ -23,6 +23,7 @@ import pytest_asyncio
 
 import kvstore.node
 from kvstore.base.clock import SystemClock
+from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
 from kvstore.client import Client
@@ -133,7 +134,7 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
         if re.search("kvstore_(worker|etcd)_", asked):  # neither runs here; test_files.py checks these names
             await prometheus.query(asked)
         else:
-            await prometheus.wait_samples(asked)
+            await prometheus.wait_samples(re.sub(r"^(kvstore_disk_findings.*) > 0$", r"\1", asked))  # all 0 here
 
 
 async def test_promtool_finds_nothing_in_a_real_scrape(cluster: LocalCluster) -> None:
@@ -164,7 +165,7 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
     for rule in rules:
         compared = re.sub(r" (>|<|==) [\d.]+\s*$", "", " ".join(rule.split()))
         compared = compared.partition(" and on (job) (")[0]  # that condition holds only while work is shed
-        await prometheus.wait_samples(compared)
+        await prometheus.wait_samples(compared.replace(" > (", " < ("))  # an age is below its limit
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
@@ -346,6 +347,30 @@ async def test_replicas_differ(cluster: LocalCluster, prometheus: Prometheus) ->
         return not any(node.admin.status()["inconsistent_shards"] for node in cluster.nodes.values())
 
     await cluster.until(repaired)
+
+
+async def test_a_disk_is_damaged(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    """Each state of a repair fires exactly one of the two alerts."""
+    alerts = ("KvstoreDiskDamaged", "KvstoreDiskDamageRepaired")
+    health = cluster.nodes["n1"].host.environment.disk_health
+    with expect(*alerts):
+        for repair in (Repair.CHECKING, Repair.REWRITTEN):
+            health.add(STATE_FILE, NO_SHARD, "by a test", repair)
+            await prometheus.wait_firing(alerts[repair.is_done], "n1")
+            assert (alerts[not repair.is_done], "n1") not in await prometheus.firing()
+            health.findings.clear()
+            await prometheus.wait_quiet(*alerts)
+    lists = re.findall(r'repair[=!]~"(.*?)"', ALERTS)
+    assert [set(one.split("|")) for one in lists] == [{one for one in Repair if not one.is_done}] * 2
+
+
+async def test_a_scrub_is_overdue(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    health = cluster.nodes["n1"].host.environment.disk_health
+    with expect("KvstoreScrubOverdue"):
+        health.scrub.finished_ms = 1
+        await prometheus.wait_firing("KvstoreScrubOverdue", "n1")
+    health.on_scrubbed()
+    await prometheus.wait_quiet("KvstoreScrubOverdue")
 
 
 async def test_nodes_are_killed(cluster: LocalCluster, prometheus: Prometheus) -> None:
