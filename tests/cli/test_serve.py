@@ -163,6 +163,7 @@ class FakeNode:
     '''Starts at once; its stop never ends. With "fatal" it breaks a moment after it began, with "callback" one of its
     callbacks does, with "task" a task that nobody waits for.'''
     def __init__(self, config):
+        self.config, self.address = config, config.advertise_address
         self.fatal = asyncio.get_running_loop().create_future()
         self.on_fatal = self.fatal.set_result
         self.metrics = kvstore.node.node.Metrics(node="n1")
@@ -203,7 +204,7 @@ def test_a_fatal_error_and_a_second_signal_end_at_once(how: str, exit_code: int,
         [sys.executable, "-c", FAKE_NODE, how], capture_output=True, text=True, timeout=WAIT_SECONDS, env=ENVIRONMENT
     )
     assert ended.returncode == exit_code, ended.stderr
-    assert says in ended.stderr
+    assert says in ended.stderr and "AttributeError" not in ended.stderr
 
 
 def test_the_address_in_initial_cluster_only_matters_at_bootstrap(tmp_path: Path) -> None:

@@ -75,7 +75,9 @@ async def test_replica_with_a_damaged_record_is_replaced_and_healed(tmp_path: Pa
                 other = await cluster.replica("n2", 1)
                 assert other is not None
                 assert other["role"] != "failed"
-                return row is not None and row["role"] == "follower" and not row["damaged"] and row["applied"] > 0
+                # A damaged replica looks like any follower until its rebuild begins.
+                findings = (await cluster.get("n2", "/v1/status"))["disk"]["findings"]
+                return row is not None and row["role"] == "follower" and findings[0]["repair"] == "rebuilt"
 
             await until(healed)
             # It is whole, and may lead again.

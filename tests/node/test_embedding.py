@@ -40,7 +40,7 @@ async def _nothing_left(before: set[str], folders: set[str]) -> None:
         while {task for task in asyncio.all_tasks() if task is not asyncio.current_task()}:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     gc.collect()
-    left = {one for one in _held() - before if " asyncio_" not in one}  # the loop's own pool
+    left = {one for one in _held() - before if " asyncio_" not in one and " uvloop_" not in one}  # the loop's own pool
     assert not left
     assert set(os.listdir(tempfile.gettempdir())) & {name for name in folders if name.startswith("kvstore-")} == set()
 
