@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.base.errors import Code, KVError, error_type
+from kvstore.cli.render import visible
 
 FAILED = 1
 USAGE = 2
@@ -44,8 +45,7 @@ class CommandFailed(Exception):
 
     def line(self) -> str:
         hint = f" (hint: {self.hint.rstrip('.')})" if self.hint else ""
-        line = f"kvctl: {self.code}: {' '.join(self.message.rstrip('.').split())}{hint}"
-        return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in line)
+        return visible(f"kvctl: {self.code}: {' '.join(self.message.rstrip('.').split())}{hint}")
 
     def json(self) -> dict[str, Any]:
         return {

@@ -23,6 +23,11 @@ _CONTROLS = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6
 """DEL, C1 controls, line separators and bidirectional overrides in UTF-8. JSON allows them unescaped."""
 
 
+def visible(text: str) -> str:
+    """Escape the characters that a terminal would act on or hide."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
 def print_json(value: Any) -> None:
     click.echo(to_json(value, pretty=sys.stdout.isatty()))
 

@@ -35,7 +35,7 @@ from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
-from kvstore.cli.render import counted, print_json, print_table
+from kvstore.cli.render import counted, print_json, print_table, visible
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -166,7 +166,7 @@ class _BaseProgress:
 class _LogLines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
-        text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in record.getMessage())
+        text = visible(record.getMessage())
         with suppress(OSError):  # a lost terminal or a full log must not stop the archive
             # Unlike click.echo, print goes through a progress bar, which then moves below the line.
             print(f"{format_ms(int(record.created * 1_000))} {level}{text}", file=sys.stderr, flush=True)

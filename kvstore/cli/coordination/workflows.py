@@ -12,10 +12,10 @@ import msgspec
 from kvstore.base.errors import Invalid, KVError
 from kvstore.cli import failure
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
-from kvstore.cli.coordination.workflows_text import print_run, print_runs, visible
+from kvstore.cli.coordination.workflows_text import print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, print_json
+from kvstore.cli.render import note, print_json, visible
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.runs import control, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord

@@ -16,8 +16,7 @@ import click
 
 from kvstore.base.errors import Code, KVError
 from kvstore.cli import failure
-from kvstore.cli.coordination.workflows_text import visible
-from kvstore.cli.render import counted, note, print_json, print_table
+from kvstore.cli.render import counted, note, print_json, print_table, visible
 from kvstore.cli.target import Target
 from kvstore.cli.threads import confirm
 from kvstore.runs import queries

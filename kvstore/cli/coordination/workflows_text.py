@@ -7,16 +7,12 @@ from typing import Any
 
 import click
 
-from kvstore.cli.render import duration_text, note, print_table, to_json
+from kvstore.cli.render import duration_text, note, print_table, to_json, visible
 from kvstore.runs import views
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Failure
 
 CELL_CHARACTERS_MAX = 80
-
-
-def visible(text: str) -> str:
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def print_runs(runs: list[views.RunInfo]) -> None:

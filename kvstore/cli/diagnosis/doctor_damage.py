@@ -15,7 +15,7 @@ from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.damage_text import is_current, place_text, repair_text
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.diagnosis.evidence import BAD, NAMED_MAX, REMARK, WARNING, Evidence, Finding, shards_text
-from kvstore.cli.render import duration_text
+from kvstore.cli.render import duration_text, visible
 
 Damage = Mapping[str, Any]  # an element of `disk.findings` in a node's status
 
@@ -198,5 +198,5 @@ def _ago(evidence: Evidence, at_ms: int) -> str:
 
 def _detail(damage: Damage) -> str:
     """Empty unless the caller has the admin role."""
-    text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in damage.get("detail", ""))
+    text = visible(damage.get("detail", ""))
     return f": {text}" if text else ""

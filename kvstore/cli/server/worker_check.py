@@ -8,8 +8,7 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.cli import failure
-from kvstore.cli.coordination.workflows_text import visible
-from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.client import Client
 from kvstore.workflows import RunProblem, Worker
 
