@@ -6,6 +6,7 @@ Invariant: no text here contains a finding's detail, which may quote a key.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from kvstore.base.damage import NO_SHARD, Repair
 
@@ -27,6 +28,11 @@ _REPAIRS: Mapping[str, str] = {
 def is_current(repaired_ms: int, now_ms: int) -> bool:
     """Whether a finding is unrepaired, or was repaired recently."""
     return not repaired_ms or now_ms - repaired_ms < RECENT_MS
+
+
+def unrepaired_shards(disk: Mapping[str, Any] | None) -> frozenset[int]:
+    """From the `disk` section of a node's status or stats, which is absent before 0.5. May include NO_SHARD."""
+    return frozenset(one["shard"] for one in (disk or {}).get("findings", ()) if not one["repaired_ms"])
 
 
 def repair_text(repair: str) -> str:

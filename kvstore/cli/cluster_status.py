@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvstore.base.damage_text import unrepaired_shards
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
@@ -42,8 +44,7 @@ class NodeView:
     @property
     def awaits_repair(self) -> bool:
         """Whether a replica has stopped, does not vote or is damaged. Its shard may not survive another restart."""
-        findings = self.raw.get("disk", {}).get("findings", ())
-        return any(not one["repaired_ms"] for one in findings) or any(
+        return bool(unrepaired_shards(self.raw.get("disk"))) or any(
             row.get("problem") or row.get("damaged") for row in self.raw.get("shards", ())
         )
 

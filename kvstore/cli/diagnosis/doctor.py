@@ -20,6 +20,7 @@ import click
 
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
@@ -264,7 +265,7 @@ def _recovery(evidence: Evidence) -> Iterator[Finding]:
 
 def _replicas(evidence: Evidence) -> Iterator[Finding]:
     for name in evidence.observed.nodes:
-        explained = doctor_damage.unrepaired_shards(evidence, name)
+        explained = unrepaired_shards(evidence.disk_of(name))
         for replica in _replicas_of(evidence, name):
             if replica["id"] in explained:
                 continue

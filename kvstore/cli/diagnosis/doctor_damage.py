@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from kvstore.base.damage import NO_SHARD, Repair
-from kvstore.base.damage_text import is_current, place_text, repair_text
+from kvstore.base.damage_text import is_current, place_text, repair_text, unrepaired_shards
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.diagnosis.evidence import BAD, NAMED_MAX, REMARK, WARNING, Evidence, Finding, shards_text
 from kvstore.cli.render import duration_text, visible
@@ -22,10 +22,6 @@ Damage = Mapping[str, Any]  # an element of `disk.findings` in a node's status
 
 def _disks(evidence: Evidence) -> dict[str, Mapping[str, Any]]:
     return {name: disk for name in sorted(evidence.observed.nodes) if (disk := evidence.disk_of(name))}
-
-
-def unrepaired_shards(evidence: Evidence, name: str) -> set[int]:
-    return {one["shard"] for one in (evidence.disk_of(name) or {}).get("findings", ()) if not one["repaired_ms"]}
 
 
 def unrepaired(evidence: Evidence) -> Iterator[Finding]:
@@ -95,7 +91,7 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
     the others still follow it.
     """
     observed = evidence.observed
-    damaged = {name: unrepaired_shards(evidence, name) for name in observed.nodes}
+    damaged = {name: set(unrepaired_shards(evidence.disk_of(name))) for name in observed.nodes}
     voters = {shard.id: shard.voters for shard in observed.shards}
     voters[META_SHARD] = []  # it has no route
     led, failed = set(), set()

@@ -14,6 +14,7 @@ from typing import Any
 import aiohttp
 import orjson
 
+from kvstore.base.damage_text import unrepaired_shards
 from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, is_unavailable
 
@@ -189,8 +190,7 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
     def seen(text: str, level: str, *, is_up: bool = True) -> NodeSeen:
         return NodeSeen(row["name"], row, text, level, is_up, unrepaired=unrepaired)
 
-    findings = (row.get("disk") or {}).get("findings", ())  # not reported before version 0.5
-    unrepaired = frozenset(one["shard"] for one in findings if not one["repaired_ms"])
+    unrepaired = unrepaired_shards(row.get("disk"))
     if row["state"] in ("dead", "left"):
         return seen(row["state"], "bad", is_up=False)
     if row["answers"] is False:
