@@ -100,7 +100,7 @@ class StoppedNode:
 
 def require_data_directory(path: Path) -> os.stat_result:
     """Return the status of a file that belongs to the node's user."""
-    from kvstore.storage import directory  # needs POSIX, so other platforms are told that first
+    from kvstore.storage import directory  # fails without POSIX, before the path is checked
 
     if not (file := path / directory.FORMAT).exists():
         raise NotUsable(f"{path} is not a kvstore data directory")

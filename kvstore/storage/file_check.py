@@ -21,7 +21,7 @@ import lmdb
 from kvstore.base.errors import StartedTooEarly
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost, FileDamaged
-from kvstore.storage.inventory.audit import audit_all, find_commit
+from kvstore.storage.inventory.audit import audit_all, read_listed_to
 from kvstore.storage.inventory.blocks import END, LOG_LAYOUT, STATE_LAYOUT, Layout
 from kvstore.storage.inventory.salvage import salvage
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE
@@ -70,27 +70,20 @@ def damaged_records(path: Path, layout: Layout, *, shared: bool) -> list[tuple[b
         except BadPage as error:
             raise layout.broken(error) from error
         tree = Tree(file, meta)
-        faults = audit_all(tree, layout, _listed_to(tree, meta, layout, shared=shared))
+        faults = audit_all(tree, layout, read_listed_to(tree, meta.transaction, layout, shared=shared))
         first = list(islice(faults, PROBLEMS_MAX))
         for _ in faults:
             pass
         return first
 
 
-def _listed_to(tree: Tree, meta: Meta, layout: Layout, *, shared: bool) -> bytes:
-    commit = find_commit(tree, layout)
-    if commit is not None and (commit.transaction == meta.transaction if shared else commit.is_of(meta.transaction)):
-        return commit.listed_to
-    if shared:
-        return b""
-    raise layout.broken("the record of its last transaction is missing or stale")
-
-
 def has_inventory(folder: Path) -> bool:
     """Whether the file's inventory is up to date, although an earlier release may have written to it."""
     with PageFile(folder / DATA_FILE) as file:
         metas = file.newest_first()
-        return bool(metas and _listed_to(Tree(file, metas[0]), metas[0], layout_of(folder), shared=True))
+        if not metas:
+            return False
+        return bool(read_listed_to(Tree(file, metas[0]), metas[0].transaction, layout_of(folder), shared=True))
 
 
 def earlier_rewrite(folder: Path) -> Rewrite | None:
@@ -140,7 +133,7 @@ def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> 
             for open_tree in (Tree, partial(_complete_leaves, layout=layout)):
                 try:
                     tree = open_tree(file, meta)
-                    listed_to = _listed_to(tree, meta, layout, shared=shared)
+                    listed_to = read_listed_to(tree, meta.transaction, layout, shared=shared)
                     if listed_to or meta is metas[0]:  # otherwise nothing could prove that no page has been reused
                         return _copy(folder, tree, layout, listed_to), len(metas) == 2 and meta is metas[0]
                 except (FileDamaged, BadPage) as error:
@@ -151,7 +144,7 @@ def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> 
 def _complete_leaves(file: PageFile, meta: Meta, *, layout: Layout) -> Tree:
     """The records behind a damaged branch page. Raises FileDamaged or BadPage unless they match the inventory."""
     leaves = Leaves(file, meta)
-    if _listed_to(leaves, meta, layout, shared=False) != END or any(audit_all(leaves, layout, END)):
+    if read_listed_to(leaves, meta.transaction, layout, shared=False) != END or any(audit_all(leaves, layout, END)):
         raise layout.broken("its leaf pages do not match its inventory")
     return leaves
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kvstore.base.limits import MIB
 from kvstore.storage.file_check import DAMAGED_FILE
-from kvstore.storage.inventory.audit import Audited, Source, TransactionSource, audit, blocks, find_commit
+from kvstore.storage.inventory.audit import Audited, Source, TransactionSource, audit, blocks, read_listed_to
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.lmdb_file import DATA_FILE
@@ -79,10 +79,7 @@ class Inspection:
             return
         with self._pages() as (file, meta):
             tree = Tree(file, meta)
-            commit = find_commit(tree, self.layout)
-            if commit is None or not commit.is_of(meta.transaction):
-                raise self.layout.broken("the record of its last transaction is missing or stale")
-            yield tree, commit.listed_to
+            yield tree, read_listed_to(tree, meta.transaction, self.layout, shared=False)
 
     @contextmanager
     def _pages(self) -> Iterator[tuple[PageFile, Meta]]:

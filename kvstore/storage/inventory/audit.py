@@ -51,7 +51,17 @@ class Audited:
     faults: dict[bytes, str] = field(default_factory=dict)  # what is wrong with each damaged record
 
 
-def find_commit(source: Source, layout: Layout) -> Commit | None:
+def read_listed_to(source: Source, transaction: int, layout: Layout, *, shared: bool) -> bytes:
+    """`Commit.listed_to` of the source's transaction. Raises FileDamaged. For `shared`, see `open_inventory`."""
+    commit = _find_commit(source, layout)
+    if commit is not None and (commit.transaction == transaction if shared else commit.is_of(transaction)):
+        return commit.listed_to
+    if shared:
+        return b""
+    raise layout.broken("the record of its last transaction is missing or stale")
+
+
+def _find_commit(source: Source, layout: Layout) -> Commit | None:
     try:
         key, raw = next(source.steps(layout.commit_key), [(b"", b"")])[0]
     except BadPage:
