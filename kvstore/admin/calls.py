@@ -112,9 +112,8 @@ class MergeTarget(Struct):
     descriptor: ShardDescriptor
 
 
-class Verified(Struct):
-    node: str  # the leader's id
-    intact: bool
+class Rebuild(Struct):
+    allowed: bool
 
 
 class Barred(Struct):
@@ -145,8 +144,8 @@ def disk_full(*, node: str) -> None: ...
 def renewal_backlog(*, shard: int) -> None: ...
 @operation(HASH_SECONDS_MAX + 60.0)
 def check_consistency(*, shard: int) -> Document: ...
-@operation(HASH_SECONDS_MAX + 60.0, effect=False)
-def verify_copy(*, shard: int) -> Verified: ...
+@operation(HASH_SECONDS_MAX + 60.0)
+def allow_rebuild(*, shard: int, replica: int) -> Rebuild: ...
 @operation(POLL_SECONDS + 3.0)
 def hash_start(*, node: str, shard: int, check: str, after: int | None, scheme: int) -> Position: ...
 @operation(POLL_SECONDS + 3.0, effect=False)

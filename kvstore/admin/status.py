@@ -89,6 +89,7 @@ class NodeStatus:
             "replica_id": replica.replica_id,
             "role": replica.role_name.replace("_", "-"),
             "problem": replica.failed,
+            "witness": replica.witness,
             "term": raw.term,
             "leader": leader.name if leader else None,
             "commit": raw.commit,

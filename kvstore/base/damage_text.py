@@ -13,7 +13,7 @@ from kvstore.base.damage import NO_SHARD, Repair
 RECENT_MS = 3 * 86_400_000  # how long repaired damage is reported; enough to outlast a weekend
 
 _REPAIRS: Mapping[str, str] = {
-    Repair.WAITING: "the replica waits for an intact one to lead",
+    Repair.WAITING: "the replica waits until the others can do without it",
     Repair.CHECKING: "the file was rewritten, and is being checked for shards that lost records",
     Repair.REBUILDING: "the replica is being rebuilt",
     Repair.NO_COPY: "there is no other replica, so only a backup can help",

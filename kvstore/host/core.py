@@ -181,10 +181,10 @@ class HostCore:
         try:
             replica.tick(now_ms, defer_campaign=waits)
         except DamagedRecord as error:
-            replica.mark_corrupt(error)
+            replica.mark_corrupt(error, in_log=True)
             self.mark(replica)
             return
-        begins_sleep = raw.role == Role.LEADER and self.hibernation.consider(replica)
+        begins_sleep = replica.is_leader and self.hibernation.consider(replica)
         if begins_sleep or raw.has_ready() or replica.reads.waiting or replica.healing.healed:
             self.mark(replica)
         elif raw.asleep and not replica.needs_ticks:
@@ -221,9 +221,12 @@ class HostCore:
             elif replica.replica_id > message.to_id:
                 self.removed_notices.append((node, envelope.group, message.to_id))
             elif replica.failed:
-                # Its term no longer advances, and a leader of an older term could not rebuild it.
+                # A leader of an older term could not rebuild it.
                 if replica.corrupt and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
                     self.rebuildable.append(replica)
+                if replica.witness:
+                    replica.node_of.setdefault(message.from_id, node)
+                    self._step(replica, message)
             elif replica.installing:
                 if message.type in LEADER_MESSAGES:
                     self.leaders[replica.group] = max(message.term, self.leaders.get(replica.group, 0))
@@ -252,7 +255,7 @@ class HostCore:
             self.rollback.on_log_lost(replica, evidence)
             return
         except DamagedRecord as error:
-            replica.mark_corrupt(error)
+            replica.mark_corrupt(error, in_log=True)
             return
         kind = message.type
         if kind is _APPEND:
@@ -355,7 +358,7 @@ class HostCore:
         for replica in dirty.values():
             if replica.healing.healed:
                 self._persist_healed(effects, replica)
-            if replica.failed or replica.installing or replica.starting:
+            if not replica.runs_raft or replica.starting:
                 continue
             raw = replica.raw
             try:
@@ -363,7 +366,7 @@ class HostCore:
                     self.pacer.propose_or_hold(replica, now)
                 ready = raw.ready() if raw.has_ready() else None
             except DamagedRecord as error:  # a corrupt log entry; no part of this Ready has been sent
-                replica.mark_corrupt(error)
+                replica.mark_corrupt(error, in_log=True)
                 continue
             if ready is not None:
                 self._collect(effects, replica, ready)
@@ -523,7 +526,7 @@ class HostCore:
                 if replica.proposals.proposed:
                     replica.proposals.on_durable(part.ack.last_index, now_ms)
             except DamagedRecord as error:
-                replica.mark_corrupt(error)
+                replica.mark_corrupt(error, in_log=True)
                 continue
             for message in part.after:
                 add_to(outbox, replica, message)

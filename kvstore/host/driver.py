@@ -559,6 +559,6 @@ def _nothing_heard(_node: str) -> int:
 def _is_taken(handed: Replica) -> bool:
     """Whether a leadership transfer has completed or was aborted. Stepping down is not enough, because the successor
     may still need this replica's vote."""
-    if handed.is_leader:
+    if handed.raw.role == Role.LEADER and handed.runs_raft:
         return not handed.raw.status().transfer_target
-    return bool(handed.failed or handed.removed or handed.raw.leader_id)
+    return bool(not handed.runs_raft or handed.removed or handed.raw.leader_id)

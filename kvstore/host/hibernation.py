@@ -13,7 +13,7 @@ Members on dead nodes are not asked to hibernate, so they keep no group awake. I
 campaigns, and its messages wake every replica that they reach.
 
 Invariant: a replica outside `awake` needs no ticks. It is a hibernating follower with a live leader node, a hibernating
-           leader with a live quorum, stopped, or installing a snapshot.
+           leader with a live quorum, stopped and no witness, or installing a snapshot.
 Invariant: a tick starts a bounded number of hibernations and queued wake-ups.
 """
 
@@ -79,7 +79,7 @@ class Hibernation:
         group = replica.group
         self._without_quorum.discard(group)
         if not replica.needs_ticks:
-            if replica.failed or replica.installing or self._is_watched(replica):
+            if not replica.runs_raft or self._is_watched(replica):
                 self.awake.pop(group, None)
                 self._idle.pop(group, None)
                 return False
@@ -107,7 +107,7 @@ class Hibernation:
             group = next(iter(self._to_wake))
             del self._to_wake[group]
             replica = self._replicas.get(group)
-            if replica is not None and replica.raw.asleep and _runs(replica):
+            if replica is not None and replica.raw.asleep and replica.runs_raft:
                 replica.raw.wake()
                 woken.append(replica)
         return woken
@@ -182,7 +182,7 @@ class Hibernation:
     def members_on(self, node: str, replicas: dict[int, Replica]) -> Iterator[tuple[Replica, int]]:
         """Yield (running local replica, id of its peer on `node`)."""
         for replica in list(replicas.values()):
-            if _runs(replica):
+            if replica.runs_raft:
                 for other, place in list(replica.node_of.items()):
                     if place == node:
                         yield replica, other
@@ -211,7 +211,3 @@ class Hibernation:
     def _call_members(self) -> None:
         for replica in self._stopped.values():
             self.calls += [(replica, message) for message in replica.raw.calls_to_wake()]
-
-
-def _runs(replica: Replica) -> bool:
-    return not (replica.failed or replica.installing)

@@ -1,8 +1,8 @@
 """Decides what becomes of a replica whose data is damaged, and keeps `DiskHealth` up to date.
 
 Every read is verified, so a replica can run on safely until it must apply an entry to a damaged record. It then stops
-at once (`Replica.mark_corrupt`). After a read or the scrub has met damage, it gives up its leadership, but keeps its
-vote until an intact replica leads: the others may be damaged too. Either way, it is then rebuilt (`Lifecycle.rebuild`).
+at once and remains as a witness (`Replica.mark_corrupt`). Either way it gives up its leadership, but keeps its vote
+until an intact replica leads and allows the rebuild (`Lifecycle.rebuild`): the others may be damaged too, or down.
 
 Invariant: data is dropped only after the leader has read its own copy to the end. So a shard's only voter keeps
            whatever it has, and so do replicas that are all damaged.
@@ -23,11 +23,13 @@ from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.protocol import LogWrite, nobody_waits
-from raft import ProgressState
+from raft import ProgressState, Role
 
 logger = logging.getLogger(__name__)
 
 HAND_OVER_ELECTIONS_MAX = 600  # the pause between transfer attempts, which block writes, doubles up to this
+WITNESS_HAND_OVER_ELECTIONS_MAX = 4  # the same for a witness, under which the shard serves nothing
+ALLOWED_ELECTIONS = 5  # how long the leader's permission to rebuild holds
 
 
 class Repairs:
@@ -38,17 +40,17 @@ class Repairs:
         self._lifecycle = lifecycle
         self._environment = core.environment
         self._on_fatal = on_fatal
-        self._damaged: dict[int, ShardState] = {}  # by group: states that still serve
+        self._damaged: dict[int, ShardState] = {}  # by group: states whose replicas still take part in Raft
         self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
-        self._replaceable: dict[int, Replica] = {}  # by group: the leader's copy was found intact
+        self._allowed: dict[int, tuple[Replica, int]] = {}  # by group: may be rebuilt, until that time
         self._hand_overs: dict[int, tuple[int, int]] = {}  # by damaged group: the attempts, and the time of the next
         self._is_following = False  # some finding is not repaired yet
         # Set by the scrub:
         self.files_suspect = False
         self.on_damage: Callable[[], None] = lambda: None
         self.on_repaired: Callable[[], None] = lambda: None
-        # Set by admin/consistency/rebuilds, which replies with `on_leader_intact`:
-        self.ask_leader: Callable[[Replica], None] = self.on_leader_intact
+        # Set by admin/consistency/rebuilds, which replies with `on_allowed`:
+        self.ask_leader: Callable[[Replica], None] = self.on_allowed
 
     @property
     def _may_write(self) -> bool:
@@ -56,19 +58,24 @@ class Repairs:
 
     def may_rebuild(self, replica: Replica) -> bool:
         """Whether to drop the data of a replica that has heard from a leader. If not, call again later."""
-        if self._may_write and self._replaceable.get(replica.group) is not replica:
+        if self._may_write and not self._is_allowed(replica):
             self.ask_leader(replica)
-        return self._may_write and self._replaceable.get(replica.group) is replica
+        return self._may_write and self._is_allowed(replica)
 
-    def on_leader_intact(self, replica: Replica) -> None:
-        self._replaceable[replica.group] = replica
+    def _is_allowed(self, replica: Replica) -> bool:
+        allowed, until_ms = self._allowed.get(replica.group, (None, 0))
+        return allowed is replica and self._environment.clock.boot_ms() < until_ms
+
+    def on_allowed(self, replica: Replica) -> None:
+        until_ms = self._environment.clock.boot_ms() + ALLOWED_ELECTIONS * self._environment.config.election_ms
+        self._allowed[replica.group] = replica, until_ms
 
     def rebuild(self, replica: Replica) -> None:
         """Rebuild a stopped replica that has heard from a leader, if it is time."""
         if self._core.replicas.get(replica.group) is replica and self.may_rebuild(replica):
             self._lifecycle.rebuild(replica)
             replicas = self._core.replicas
-            self._replaceable = {group: one for group, one in self._replaceable.items() if replicas.get(group) is one}
+            self._allowed = {group: one for group, one in self._allowed.items() if replicas.get(group) is one[0]}
 
     def on_start(self) -> None:
         """Resume the repairs that a restart interrupted. Call after the replicas are loaded."""
@@ -81,7 +88,7 @@ class Repairs:
 
     def report(self, replica: Replica, error: DamagedRecord) -> bool:
         """Schedule the replica's rebuild. Return whether it was thought to be intact."""
-        if replica.state is not None and not replica.corrupt:
+        if replica.state is not None and (replica.witness or not replica.corrupt):
             self._damaged[replica.group] = replica.state
             replica.has_damage = True
         return self._add(replica.group, error)
@@ -120,6 +127,8 @@ class Repairs:
 
     def _take(self, group: int, error: DamagedRecord) -> None:
         replica = self._core.replicas.get(group)
+        if replica is not None and replica.witness:
+            self._hand_overs.pop(group, None)  # a long pause was acceptable only while it served
         if isinstance(error, FileDamaged):  # the repair of the file finds the shards, which may be others
             self.files_suspect = True
             self._on_fatal(error)
@@ -129,13 +138,13 @@ class Repairs:
     def _advance(self, now_ms: int) -> None:
         for group, state in tuple(self._damaged.items()):
             replica = self._core.replicas.get(group)
-            if replica is None or replica.state is not state or replica.corrupt:
+            if replica is None or replica.state is not state or (replica.corrupt and not replica.witness):
                 del self._damaged[group]
                 self._hand_overs.pop(group, None)
-            elif replica.is_leader:
+            elif replica.raw.role == Role.LEADER:
                 self._hand_over(replica, now_ms)
-            elif replica.raw.leader_id and self.may_rebuild(replica):
-                replica.stop_for_rebuild("damaged data on disk")
+            elif replica.raw.leader_id and not replica.corrupt and self.may_rebuild(replica):
+                replica.stop_for_rebuild("damaged data on disk", witness=True)
         for group, index in tuple(self._bad_entries.items()):
             if self._compact_past(group, index):
                 del self._bad_entries[group]
@@ -150,7 +159,8 @@ class Repairs:
         for turn in range(len(able)):
             target = able[(attempts + turn) % len(able)]
             if leader.transfer_away(but=[peer for peer in progress if peer != target]):
-                pause_ms = min(2 << attempts, HAND_OVER_ELECTIONS_MAX) * self._environment.config.election_ms
+                most = WITNESS_HAND_OVER_ELECTIONS_MAX if leader.witness else HAND_OVER_ELECTIONS_MAX
+                pause_ms = min(2 << min(attempts, 16), most) * self._environment.config.election_ms
                 self._hand_overs[leader.group] = attempts + 1, now_ms + pause_ms
                 self._core.mark(leader)
                 return

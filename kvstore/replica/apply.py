@@ -1,6 +1,7 @@
 """Applies a replica's committed entries to its shard and answers the writes proposed here.
 
-Invariant: entries are applied once, in order; `state.applied_index` and Raft's `applied` advance together.
+Invariant: entries are applied once, in order; `state.applied_index` and Raft's `applied` advance together,
+           except in a witness.
 Invariant: the commit index is persisted soon after a membership change, split or merge step is applied. Recovery from
            a lost majority (kvstore/recovery) truncates a log at such an entry unless it is known to be committed.
 Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
@@ -14,7 +15,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, MEMTABLE_BYTES_MAX, SLICE_SECONDS
 from kvstore.operations import Failure, Result
 from kvstore.replica import read_path
-from kvstore.replica.membership import changed_descriptor, decode_context
+from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
@@ -26,7 +27,7 @@ from kvstore.state.deletion import DELETING
 from kvstore.state.exactly_once import SESSION_EXPIRED
 from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Results
-from raft import Entry, EntryKind, Ready, decode_change
+from raft import ConfChange, Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +54,9 @@ class Applier:
 
     def apply_committed(self, replica: Replica) -> None:
         """Apply entries until the budget runs out or a merge has to wait for its source, then serve reads."""
+        if replica.failed:
+            _pass_over(replica)
+            return
         committed, environment, held = replica.committed, replica.environment, False
         try:
             while committed:
@@ -166,16 +170,38 @@ class Applier:
         state = replica.state
         assert state is not None
         replica.proposals.take(index=entry.index, term=entry.term)
-        try:
-            change = decode_change(entry.data)
-        except ValueError as error:
-            raise DamagedRecord(str(error)) from None
+        change, context = _change_in(entry)
         conf_state = replica.raw.apply_conf_change(change)
-        descriptor = changed_descriptor(state.descriptor, conf_state, decode_context(change.context))
+        descriptor = changed_descriptor(state.descriptor, conf_state, context)
         state.apply_conf_change(entry.index, entry.term, conf_state, descriptor)
         replica.learn_membership()
         replica.raw.store_commit()
         logger.info("group %d: configuration changed at index %d: %s", replica.group, entry.index, conf_state)
+
+
+def _change_in(entry: Entry) -> tuple[ConfChange, ConfContext]:
+    try:
+        change = decode_change(entry.data)
+    except ValueError as error:
+        raise DamagedRecord(str(error)) from None
+    return change, decode_context(change.context)
+
+
+def _pass_over(replica: Replica) -> None:
+    """Discard a stopped replica's committed entries. A witness must still know the voters to take part in elections."""
+    while replica.committed and replica.witness:
+        entry = replica.committed.popleft()
+        if entry.kind == _CONF_CHANGE:
+            try:
+                change, context = _change_in(entry)
+            except DamagedRecord as error:
+                replica.mark_corrupt(error, in_log=True)
+                return
+            replica.raw.apply_conf_change(change)
+            replica.node_of.update(context.nodes)
+            replica.raw.store_commit()
+        replica.raw.applied_to(entry.index)
+    replica.committed.clear()
 
 
 def _awaits_flush(replica: Replica) -> bool:

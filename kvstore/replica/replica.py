@@ -3,7 +3,11 @@
 The router queues writes with `stage_write`, and reads through read_path.py. In each iteration the host calls `propose`,
 starts the Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
+A replica that damage in its state has stopped remains a *witness*. It serves and applies nothing, but its log is
+intact, so it still votes, stores entries and can lead long enough to pass them on. The majority may depend on it.
+
 Invariant: range and shard epoch are checked when a write is staged and again when it is applied.
+Invariant: a witness's state never changes. Only its Raft core moves on, so `raw.applied` says nothing about the state.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from kvstore.base.limits import (
     FRAME_COST_MAX,
     OUTCOME_AHEAD_MS,
     OUTCOMES_AHEAD_MAX,
+    WITNESS_LOG_BYTES_MAX,
 )
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
@@ -69,7 +74,7 @@ class Replica:
         "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group", "has_damage", "healing",
         "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer", "node_of", "on_empty_entry",
         "operations_read", "peers_gone", "proposals", "raw", "reads", "removed", "removed_at_ms", "replica_id",
-        "settled_as", "splits", "stamps", "starting", "state",
+        "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -104,6 +109,7 @@ class Replica:
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
         self.failed = ""  # why the replica stopped; "" while it runs
         self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
+        self.witness = False  # stopped, but its Raft core runs on
         self.has_damage = False  # it may still run, but reads go elsewhere unless it leads; see host/repair
         self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
@@ -133,6 +139,11 @@ class Replica:
     def is_leader(self) -> bool:
         """False for a stopped replica, whatever role its Raft core last had."""
         return self.raw.role == _LEADER and not self.failed
+
+    @property
+    def runs_raft(self) -> bool:
+        """Whether the Raft core takes messages and ticks."""
+        return (not self.failed or self.witness) and not self.installing
 
     @property
     def is_only_voter(self) -> bool:
@@ -169,7 +180,7 @@ class Replica:
     @property
     def needs_ticks(self) -> bool:
         """Whether any timer is running. If not, the host stops ticking this replica."""
-        if self.failed or self.installing:
+        if not self.runs_raft:
             return False
         if self.state is not None and self.state.locks.parts:
             return True  # a request may start to wait at any time
@@ -179,7 +190,7 @@ class Replica:
     @property
     def has_work(self) -> bool:
         """Whether the replica needs another iteration right away."""
-        if self.failed:
+        if self.failed and not self.witness:
             return False
         if self.raw.has_ready():
             return True
@@ -393,9 +404,13 @@ class Replica:
     def tick(self, now_ms: int, *, defer_campaign: bool = False) -> None:
         """Advance timers. With `defer_campaign` the Raft clock still advances: otherwise the old leader would keep
         counting as recently heard, and this replica would refuse to vote for others."""
-        if self.failed or self.installing or self.starting:
+        if not self.runs_raft or self.starting:
             return
         self.raw.tick(now_ms, may_campaign=not defer_campaign)
+        if self.witness:
+            if self.log.bytes_behind(self.log.last_index()) > WITNESS_LOG_BYTES_MAX or self.environment.disk_full:
+                self.stop_for_rebuild("damaged data on disk, and no room for more of the log")
+            return
         if 0 <= self._deposed_at_ms < now_ms - self.environment.config.election_ms:
             self._deposed_at_ms = -1
             self.proposals.give_up_sessions()
@@ -506,16 +521,17 @@ class Replica:
 
     # -- stopping ---------------------------------------------------------------------------------------------------
 
-    def fail(self, reason: str) -> None:
+    def fail(self, reason: str, *, witness: bool = False) -> None:
         """Stop this replica. The node and its other replicas keep running."""
         logger.error("group %d: the replica is stopped: %s", self.group, reason)
         self.environment.work.stopped.append(self.group)
-        self.stop(f"this replica was stopped: {reason}", reason=reason)
+        self.stop(f"this replica was stopped: {reason}", reason=reason, witness=witness)
 
-    def mark_corrupt(self, error: DamagedRecord) -> None:
+    def mark_corrupt(self, error: DamagedRecord, *, in_log: bool = False) -> None:
         """Stop because stored data failed a check. The replica is rebuilt once another one leads."""
         self.report_damage(error)
-        self.stop_for_rebuild("damaged data on disk")  # callers see the reason, and the error may quote a key
+        # Callers see the reason, and the error may quote a key.
+        self.stop_for_rebuild("damaged data on disk", witness=not in_log)
 
     def report_damage(self, error: DamagedRecord) -> None:
         """Schedule a rebuild, and keep running until then. For damage that no log entry has run into."""
@@ -525,17 +541,21 @@ class Replica:
         if self.group not in reported or isinstance(error, FileDamaged):
             reported[self.group] = error
 
-    def stop_for_rebuild(self, reason: str) -> None:
+    def stop_for_rebuild(self, reason: str, *, witness: bool = False) -> None:
         """Stop serving. The host drops the data only after it has heard from another leader."""
-        if not self.failed:
-            self.fail(reason)
+        if not self.failed or (self.witness and not witness):
+            self.fail(reason, witness=witness)
         self.corrupt = True
 
-    def stop(self, message: str, *, reason: str = "") -> None:
+    def stop(self, message: str, *, reason: str = "", witness: bool = False) -> None:
         """End all waiting requests and refuse new ones."""
         self.failed = reason or message
+        self.witness = witness
         self._route_touched = True
-        self.committed.clear()
+        if witness:
+            self.environment.work.behind[self.group] = None  # the applier passes over what is committed
+        else:
+            self.committed.clear()
         self.note_held(False)
         self.end_requests(message)
 
@@ -549,7 +569,7 @@ class Replica:
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
         """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
         none. Other hosts come first: the nodes of this one probably share its shutdown or its disk."""
-        if not self.is_leader:
+        if self.raw.role != _LEADER or not self.runs_raft:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
         peers = [

@@ -44,7 +44,7 @@ bar_merge {"shard":2,"merging":"90","source":"91"} {"taken_in":false}
 disk_full {"node":"i"} {}
 renewal_backlog {"shard":2} {}
 check_consistency {"shard":2} {"status":"consistent"}
-verify_copy {"shard":2} {"node":"i","intact":true}
+allow_rebuild {"shard":2,"replica":3} {"allowed":true}
 hash_start {"node":"i","shard":2,"check":"c","after":null,"scheme":1} {"applied_index":9,"applied_term":1,"term":2}
 hash_poll {"node":"i","shard":2,"check":"c"} {"index":9,"hash":null,"corrupt":false}
 hash_finish {"node":"i","shard":2,"check":"c","report":VERDICT} {}

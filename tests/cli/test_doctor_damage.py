@@ -83,6 +83,8 @@ def test_two_damaged_replicas_stop_their_shard():
     assert "damaged_quorum" not in dict(checks(found))
     found.statuses |= {name: {"shards": [{"id": 2, "problem": "damaged data on disk"}]} for name in ("n1", "n2")}
     assert "damaged_quorum" in dict(checks(found))  # an idle leader has not noticed yet
+    found.statuses["n1"]["shards"][0]["witness"] = True
+    assert "damaged_quorum" not in dict(checks(found))
 
 
 def test_a_node_that_is_down_is_started_before_any_recovery():

@@ -137,3 +137,5 @@ def test_which_shards_need_a_host():
     assert needs_any(view, "ab", down="") == [3, 4]
     assert needs_any(view, "ef", down="") == []
     assert needs_any(view, "ef", down="a") == [2, 3]
+    view.stopped["a"] = frozenset({3})
+    assert needs_any(view, "ef", down="") == [3]

@@ -1,11 +1,17 @@
-"""Has a shard's leader read its own copy before a damaged replica drops its data for that copy (host/repair).
+"""Has a shard's leader decide whether a damaged replica may drop its data for a snapshot (host/repair).
 
+The replica is silent while it receives the snapshot, and cannot vote until a leader has brought it up to date. If the
+others were no majority, the leader would step down meanwhile and could not be elected again. So the replica waits for
+them. Of two voters, the leader instead removes the damaged one, and the placement driver adds a new replica.
+
+Invariant: the leader first reads its own copy to the end.
 Invariant: a node waits for one such check at a time, and a leader runs one at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 
 from kvstore.admin import calls
@@ -13,12 +19,16 @@ from kvstore.admin.consistency.check import Send
 from kvstore.base.errors import KVError
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
+from kvstore.host.repair import ALLOWED_ELECTIONS
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.replica import Replica
+from raft import ProgressState
 
 logger = logging.getLogger(__name__)
 
 RETRY_SECONDS_MIN = 0.25
 RETRY_SECONDS_MAX = 10.0
+REMOVE_SECONDS = 30.0
 
 
 class RebuildChecks:
@@ -28,7 +38,8 @@ class RebuildChecks:
         self._waiting: dict[int, Replica] = {}
         self._asked = asyncio.Event()
         self._verifying = asyncio.Lock()
-        self.handlers = [calls.verify_copy.handled_by(self._verify_here)]
+        self._leaving: dict[tuple[int, int], int] = {}  # (group, replica id) -> until when it may still look active
+        self.handlers = [calls.allow_rebuild.handled_by(self._decide)]
         host.repairs.ask_leader = self._ask
 
     def _ask(self, replica: Replica) -> None:
@@ -36,14 +47,14 @@ class RebuildChecks:
             self._waiting[replica.group] = replica
             self._asked.set()
         else:  # the leader may not know the call
-            self._host.repairs.on_leader_intact(replica)
+            self._host.repairs.on_allowed(replica)
 
     async def run(self) -> None:
         pause = RETRY_SECONDS_MIN
         while True:
             await self._asked.wait()
-            intact = [await self._check(replica) for replica in tuple(self._waiting.values())]
-            if all(intact):
+            allowed = [await self._check(replica) for replica in tuple(self._waiting.values())]
+            if all(allowed):
                 pause = RETRY_SECONDS_MIN
             else:
                 await asyncio.sleep(pause)
@@ -52,17 +63,53 @@ class RebuildChecks:
             self._asked.clear()
 
     async def _check(self, replica: Replica) -> bool:
+        call = calls.allow_rebuild(shard=replica.group, replica=replica.replica_id)
         try:
-            reply = await self._at_leader(replica.group, calls.verify_copy(shard=replica.group))
+            reply = await self._at_leader(replica.group, call)
         except KVError as error:
-            logger.info("group %d: the leader has not verified its copy: %s", replica.group, error.message)
+            logger.info("group %d: the leader has not allowed the rebuild: %s", replica.group, error.message)
             return False
-        if not reply.intact or reply.node == self._host.environment.node:
-            return False
-        self._host.repairs.on_leader_intact(replica)
-        return True
+        if reply.allowed:
+            self._host.repairs.on_allowed(replica)
+        return reply.allowed
 
-    async def _verify_here(self, *, shard: int) -> calls.Verified:
+    # -- on the leader ----------------------------------------------------------------------------------------------
+
+    async def _decide(self, *, shard: int, replica: int) -> calls.Rebuild:
+        host = self._host
         async with self._verifying:
-            intact = await self._host.snapshots.verify(self._host.led(shard))
-        return calls.Verified(self._host.environment.node, intact)
+            leader = host.led(shard)
+            conf = leader.raw.conf_state
+            is_one_of_two = leader.raw.voter_peers == [replica]
+            if replica == leader.replica_id or not (is_one_of_two or self._may_spare(leader, replica)):
+                return calls.Rebuild(allowed=False)
+            assert leader.state is not None
+            epoch = leader.state.descriptor.conf
+            if not await host.snapshots.verify(leader) or host.led(shard).raw.conf_state != conf:
+                return calls.Rebuild(allowed=False)
+            if is_one_of_two:
+                await self._remove(leader, replica, epoch)
+                return calls.Rebuild(allowed=False)
+            if not self._may_spare(leader, replica):  # reading may have taken minutes
+                return calls.Rebuild(allowed=False)
+            environment = host.environment
+            hold_ms = 2 * ALLOWED_ELECTIONS * environment.config.election_ms
+            self._leaving[shard, replica] = environment.clock.boot_ms() + hold_ms
+            return calls.Rebuild(allowed=True)
+
+    def _may_spare(self, leader: Replica, replica: int) -> bool:
+        """Whether the other voters are a majority that follows the log."""
+        now_ms = self._host.environment.clock.boot_ms()
+        self._leaving = {one: until_ms for one, until_ms in self._leaving.items() if until_ms > now_ms}
+        absent = {replica, *self._host.core.hibernation.absent(leader)}
+        for peer, progress in leader.raw.status().progress.items():
+            follows = progress.is_active and progress.state == ProgressState.REPLICATE
+            if peer != leader.replica_id and (not follows or (leader.group, peer) in self._leaving):
+                absent.add(peer)
+        return leader.raw.has_quorum_without(absent)
+
+    async def _remove(self, leader: Replica, replica: int, epoch: int) -> None:
+        logger.warning("group %d: removing the damaged replica %d, to be added again", leader.group, replica)
+        change = ReplicaChange(self._host, leader.group, timeout_seconds=REMOVE_SECONDS, conf=epoch)
+        with contextlib.suppress(TimeoutError):  # the replica asks again
+            await change.remove(leader.node_of[replica])

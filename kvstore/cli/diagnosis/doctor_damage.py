@@ -41,7 +41,7 @@ def unrepaired(evidence: Evidence) -> Iterator[Finding]:
 
 def _wait_steps(name: str) -> list[str]:
     return [
-        "kvctl doctor  # the repair is automatic while a majority of the shard's replicas is intact",
+        "kvctl doctor  # the repair is automatic once an intact replica leads, and the other nodes are up",
         f"on {name}: dmesg | grep -i error; smartctl -a /dev/...",
     ]
 
@@ -87,8 +87,8 @@ def repaired(evidence: Evidence) -> Iterator[Finding]:
 def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple[str, ...]]]:
     """The shards that damage has left without a majority, each with its damaged voters and those that are down.
 
-    A sole voter's damage is reported by `unrepaired` alone. While a replica leads, only stopped replicas count, because
-    the others still follow it.
+    A sole voter's damage is reported by `unrepaired` alone. While a replica leads, only those count that no longer
+    follow it.
     """
     observed = evidence.observed
     damaged = {name: set(unrepaired_shards(evidence.disk_of(name))) for name in observed.nodes}
@@ -99,7 +99,7 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
         for replica in status.get("shards", ()):
             if replica.get("damaged"):  # it lost part of its log, and does not vote
                 damaged.setdefault(name, set()).add(replica["id"])
-            if replica.get("problem"):
+            if replica.get("problem") and not replica.get("witness"):
                 failed.add((name, replica["id"]))
             elif replica.get("role") == "leader":
                 led.add(replica["id"])
@@ -131,7 +131,7 @@ def quorums(evidence: Evidence) -> Iterator[Finding]:
             why="the intact replicas are no majority and may lack acknowledged writes, so nothing is rebuilt from them",
             next=[
                 *start,
-                f"if it persists, restart {', '.join(bad)}: a stopped replica then votes again, and nothing is lost",
+                f"if it persists, restart {', '.join(bad)}: a replica whose log is intact then votes again",
                 "keep every data directory, and do not remove these replicas or their nodes",
                 "as a last resort: restore a backup, or kvctl recover --help; see docs/recovery.md",
             ],

@@ -40,13 +40,17 @@ def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | No
 
 def needs_any(view: View, nodes: Collection[str], down: Collection[str]) -> list[int]:
     """Return the shards that have a voter on these nodes, and no serving majority without them. `down`: nodes that
-    have stopped, which the view may not reflect yet."""
+    have stopped, which the view may not reflect yet. A replica that damage has stopped may vote, but cannot serve."""
     absent = {*nodes, *down}
+
+    def remains(shard: ShardView, node: str) -> bool:
+        return node not in absent and view.serves(shard, node) and shard.id not in view.stopped.get(node, ())
+
     return sorted(
         shard.id
         for shard in view.shards.values()
         if any(node in nodes for node in shard.voters)
-        and sum(node not in absent and view.serves(shard, node) for node in shard.voters) < shard.quorum
+        and sum(remains(shard, node) for node in shard.voters) < shard.quorum
     )
 
 

@@ -1,0 +1,107 @@
+"""A rebuild never takes away a vote that the shard needs."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from kvstore.base.limits import KIB
+from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
+from tests.damage.disks import SETTINGS, flip, marker
+
+pytestmark = pytest.mark.slow
+
+SHARD = 2
+
+
+def replica_on(cluster, name):
+    return cluster.nodes[name].host.core.replicas.get(SHARD)
+
+
+def can_vote(replica):
+    return replica is not None and replica.runs_raft and not replica.raw.barred
+
+
+def findings(cluster, name):
+    return cluster.nodes[name].host.environment.disk_health
+
+
+@contextlib.asynccontextmanager
+async def holding_a_key(nodes):
+    """Yields the cluster, a client, the nodes' names with the leader's first, and a text in the flushed value."""
+    async with LocalCluster(nodes=nodes, **SETTINGS) as cluster, cluster.client(timeout=30) as kv:
+        text = marker()
+        await kv.put("key", text)
+        leader = await cluster.leader(SHARD)
+        commit = replica_on(cluster, leader).raw.commit
+        for node in cluster.nodes.values():
+            environment = node.host.environment
+
+            def is_flushed(environment=environment):
+                environment.flush_wanted = True
+                store = environment.state_store
+                return not store.flushing and store.shards()[SHARD].applied_index >= commit
+
+            await until(is_flushed)
+            await until(lambda environment=environment: not environment.flush_wanted)
+            await until(lambda environment=environment: not environment.state_store.flushing)
+        yield cluster, kv, sorted(cluster.nodes, key=lambda name: name != leader), text
+
+
+async def repaired(cluster, names, *, meanwhile):
+    """Wait until the replicas are rebuilt, and assert `meanwhile` in every iteration of the event loop."""
+
+    def is_repaired(name):
+        replica, health = replica_on(cluster, name), findings(cluster, name)
+        is_voter = can_vote(replica) and not replica.removed and replica.replica_id in replica.raw.conf_state.voters
+        return health.findings and not health.unrepaired() and is_voter and not replica.failed
+
+    async with asyncio.timeout(90):
+        while not all(map(is_repaired, names)):
+            assert meanwhile()
+            await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("met_by", ["read", "write"])
+async def test_a_replica_keeps_its_data_and_its_vote_while_another_is_down(met_by):
+    async with holding_a_key(3) as (cluster, kv, (damaged, intact, down), text):
+        await cluster.kill(down)
+        flip(cluster.folder / damaged, text)
+        replica = replica_on(cluster, damaged)
+        if met_by == "write":
+            await kv.put("key", text)
+        assert await kv.get("key") == text
+        assert replica.witness == (met_by == "write")
+        await until(lambda: findings(cluster, damaged).scrub_passes > 1)
+        for _ in range(15):
+            await kv.put("other", bytes(KIB))
+            await asyncio.sleep(0.2)
+        assert replica_on(cluster, damaged) is replica and await cluster.leader(SHARD) == intact
+        await cluster.start(down)
+        await repaired(cluster, [damaged], meanwhile=lambda: can_vote(replica_on(cluster, intact)))
+
+
+async def test_two_damaged_replicas_are_rebuilt_one_after_the_other():
+    async with holding_a_key(3) as (cluster, kv, names, text):
+        for name in names[:2]:
+            flip(cluster.folder / name, text)
+        write = asyncio.create_task(kv.put("key", b"new"))
+        await repaired(cluster, names[:2], meanwhile=lambda: sum(can_vote(replica_on(cluster, n)) for n in names) >= 2)
+        await write
+        assert await kv.get("key") == b"new"
+
+
+@pytest.mark.parametrize("met_by", ["read", "write"])
+async def test_one_of_two_replicas_is_removed_and_added_again(met_by):
+    async with holding_a_key(2) as (cluster, kv, (damaged, intact), text):
+        flip(cluster.folder / damaged, text)
+        request = asyncio.create_task(kv.put("key", text) if met_by == "write" else kv.get("key"))
+
+        def has_majority():
+            replica = replica_on(cluster, intact)
+            return replica.is_only_voter or can_vote(replica_on(cluster, damaged))
+
+        await repaired(cluster, [damaged], meanwhile=has_majority)
+        await request
+        assert await kv.get("key") == text
