@@ -14,7 +14,8 @@ from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import gather
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.target import Target
-from kvstore.meta.archives import ARCHIVES_MAX, LOCATION_CHARS_MAX, ArchiveReport, CutAge, describe, updated
+from kvstore.meta.archives import ARCHIVES_MAX, LOCATION_CHARS_MAX, PREFIX, ArchiveReport, CutAge, describe, updated
+from kvstore.meta.members import all_items
 from kvstore.testing import LocalCluster
 
 AGE, LIMIT = "kvstore_archive_cut_age_seconds", "kvstore_archive_cut_age_limit_seconds"
@@ -103,11 +104,12 @@ async def test_reports_are_bounded_and_gated_and_write_only_to_the_meta_group(mo
         node = cluster.nodes["n1"]
         archives, replicas = node.admin.archives, node.host.core.replicas
         await archives.report(report({1: None}, "/0"))
-        before = {group: one.state.revision for group, one in replicas.items()}
         for number in [*range(ARCHIVES_MAX)] * 2:
             await archives.report(report({1: None}, f"/{number}"))
-        before[META_SHARD] += ARCHIVES_MAX - 1
-        assert {group: one.state.revision for group, one in replicas.items()} == before
+        # Not the meta group's revision: the new node is still writing its member record and the cluster version.
+        stored = all_items(replicas[META_SHARD].state, PREFIX, PREFIX + b"\xff")
+        assert [item.version for item in stored] == [1] * ARCHIVES_MAX
+        assert {one.state.revision for group, one in replicas.items() if group != META_SHARD} == {0}
         with pytest.raises(Conflict, match="kvctl archive forget"):
             await archives.report(report({1: 0}, "/more"))
 
