@@ -152,7 +152,8 @@ class HostHashes:
             return
         if job.state.descriptor == hasher.descriptor and not replica.holds_requests:
             self._environment.metrics.consistency_rebuilds += 1
-            replica.stop_for_rebuild(f"its state at index {hasher.index} differs from the majority's")
+            reason = f"its state at index {hasher.index} differs from the majority's"
+            replica.stop_for_rebuild(reason, witness=job.damage is not None)  # otherwise its log may be the cause
             self._host.mark(replica)
 
     def close(self) -> None:

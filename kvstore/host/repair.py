@@ -88,7 +88,7 @@ class Repairs:
 
     def report(self, replica: Replica, error: DamagedRecord) -> bool:
         """Schedule the replica's rebuild. Return whether it was thought to be intact."""
-        if replica.state is not None and (replica.witness or not replica.corrupt):
+        if replica.state is not None and not replica.corrupt:
             self._damaged[replica.group] = replica.state
             replica.has_damage = True
         return self._add(replica.group, error)
@@ -121,14 +121,18 @@ class Repairs:
             reported, work.damaged = work.damaged, {}
             for group, error in reported.items():
                 self._take(group, error)
-        if self._is_following:
+        while work.witnesses:
+            replica = self._core.replicas.get(work.witnesses.popitem()[0])
+            if replica is not None and replica.state is not None:
+                self._damaged[replica.group] = replica.state
+                self._hand_overs.pop(replica.group, None)  # a long pause was acceptable only while it served
+        if self._damaged or self._bad_entries:
             self._advance(now_ms)
+        if self._is_following:
             self._follow()
 
     def _take(self, group: int, error: DamagedRecord) -> None:
         replica = self._core.replicas.get(group)
-        if replica is not None and replica.witness:
-            self._hand_overs.pop(group, None)  # a long pause was acceptable only while it served
         if isinstance(error, FileDamaged):  # the repair of the file finds the shards, which may be others
             self.files_suspect = True
             self._on_fatal(error)

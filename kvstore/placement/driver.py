@@ -134,7 +134,10 @@ class PlacementDriver:
             return True
         self._reported_at[report.node] = self.view.now
         self._leaderless[report.node] = report.leaderless
-        self.view.stopped[report.node] = frozenset(report.stopped)
+        if report.stopped:
+            self.view.stopped[report.node] = frozenset(report.stopped)
+        else:
+            self.view.stopped.pop(report.node, None)
         self._disks[report.node] = {
             "capacity_bytes": report.capacity_bytes,
             "used_bytes": _rounded(report.used_bytes),

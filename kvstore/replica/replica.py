@@ -419,7 +419,7 @@ class Replica:
             self.lock_waits.expire()
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
-            self.stop_for_rebuild("the local replica of the merge source is unavailable")
+            self.stop_for_rebuild("the local replica of the merge source is unavailable", witness=True)
 
     def propose(self, now: Instant) -> None:
         """Turn the staged requests into entries. The replica must not be failed, installing or starting."""
@@ -553,6 +553,7 @@ class Replica:
         self.witness = witness
         self._route_touched = True
         if witness:
+            self.environment.work.witnesses[self.group] = None
             self.environment.work.behind[self.group] = None  # the applier passes over what is committed
         else:
             self.committed.clear()

@@ -11,7 +11,7 @@ from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.filters import SHARED_HOST
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.model.observed import Health
-from kvstore.placement.model.safety import needs_any
+from kvstore.placement.model.safety import has_quorum, needs_any
 from kvstore.placement.schedulers.drain import drain, drain_state
 from kvstore.placement.schedulers.merge import plan_merge
 from kvstore.placement.schedulers.repair import repair
@@ -139,3 +139,4 @@ def test_which_shards_need_a_host():
     assert needs_any(view, "ef", down="a") == [2, 3]
     view.stopped["a"] = frozenset({3})
     assert needs_any(view, "ef", down="") == [3]
+    assert has_quorum(view, view.shards[3], "a") and not view.is_stable(3) and view.is_stable(2)

@@ -1,7 +1,7 @@
 """Safety rules that the operator controller asserts for every plan before starting it.
 
 A voter is serving if its node is up and it responds to the shard's leader. A replica on a live node may still be
-stopped or partitioned.
+stopped or partitioned. A witness responds, so plans may count on its vote, but no node may leave on its account.
 
 Invariant: a plan that passes never puts two replicas on one node, keeps a serving majority at every step (in both
            halves of a joint change), and ends at its declared placement.
@@ -19,9 +19,9 @@ from kvstore.placement.model.view import View
 
 
 def has_quorum(view: View, shard: ShardView, voters: Collection[str] | None = None) -> bool:
-    """Whether a majority of `voters` (by default the current ones) is serving."""
+    """Whether a majority of `voters` (by default the current ones) responds."""
     voters = shard.voters if voters is None else voters
-    return _is_majority([node for node in voters if view.serves(shard, node)], voters)
+    return _is_majority([node for node in voters if view.responds(shard, node)], voters)
 
 
 def _is_majority(some: Collection[str], voters: Collection[str]) -> bool:
@@ -40,17 +40,13 @@ def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | No
 
 def needs_any(view: View, nodes: Collection[str], down: Collection[str]) -> list[int]:
     """Return the shards that have a voter on these nodes, and no serving majority without them. `down`: nodes that
-    have stopped, which the view may not reflect yet. A replica that damage has stopped may vote, but cannot serve."""
+    have stopped, which the view may not reflect yet."""
     absent = {*nodes, *down}
-
-    def remains(shard: ShardView, node: str) -> bool:
-        return node not in absent and view.serves(shard, node) and shard.id not in view.stopped.get(node, ())
-
     return sorted(
         shard.id
         for shard in view.shards.values()
         if any(node in nodes for node in shard.voters)
-        and sum(remains(shard, node) for node in shard.voters) < shard.quorum
+        and sum(node not in absent and view.serves(shard, node) for node in shard.voters) < shard.quorum
     )
 
 
@@ -78,7 +74,7 @@ def is_restored(view: View, removed: Collection[str]) -> bool:
 
 def danger(view: View, shard: ShardView, plan: Plan) -> str | None:
     """Return why the plan is unsafe, or None."""
-    serving = {node for node in shard.voters if view.serves(shard, node)}
+    serving = {node for node in shard.voters if view.responds(shard, node)}
     if not _is_majority(serving, shard.voters):
         return "the shard has no quorum"
     simulated = _SimulatedShard(set(shard.voters), set(shard.learners), serving, shard.leader)

@@ -115,9 +115,13 @@ class View:
             return False
         return known.health == Health.REMOVED or self.now - known.down_since >= self.thresholds.dead_after_seconds
 
-    def serves(self, shard: ShardView, node: str) -> bool:
+    def responds(self, shard: ShardView, node: str) -> bool:
         """Whether the replica on the node currently counts toward a majority."""
         return self.is_up(node) and node not in shard.silent and node not in shard.behind
+
+    def serves(self, shard: ShardView, node: str) -> bool:
+        """Whether it also has usable data. A witness only responds."""
+        return self.responds(shard, node) and shard.id not in self.stopped.get(node, ())
 
     def silent_seconds(self, shard: int, node: str) -> float:
         """How long the replica on the node has not responded to the shard's leader."""
@@ -197,11 +201,15 @@ class View:
             shard in self.running
             or shard in self.merge_targets
             or shard in self.unhealthy
+            or self._has_stopped_replica(shard)
             or self._cooldown_until.get(shard, 0.0) > self.now
         ):
             return False
         known = self.shards[shard]
         return not known.joint and known.leader is not None and self.in_service(known.leader)
+
+    def _has_stopped_replica(self, shard: int) -> bool:
+        return any(shard in shards and shard in self.replicas.get(node, ()) for node, shards in self.stopped.items())
 
     def may_balance(self, shard: int) -> bool:
         """Whether balancing by count or size may move the shard. Recently scattered shards stay in place."""
