@@ -31,7 +31,7 @@ class Repair(StrEnum):
     REMOVED = "removed"  # the damaged replica has left the node
     REWRITTEN = "rewritten"  # the file was written again from its intact records
     CLEARED = "cleared"  # the shard no longer needs the damaged records, such as compacted log entries
-    REPLACED = "replaced"  # the directory was set aside, and the node joined as a new member
+    REPLACED = "replaced"  # the directory was set aside, and the cluster has restored the node's replicas
 
     @property
     def is_done(self) -> bool:
@@ -73,6 +73,10 @@ class DiskHealth:
 
     def unrepaired(self) -> list[Finding]:
         return [finding for finding in self.findings if not finding.repair.is_done]
+
+    def replacements(self) -> list[Finding]:
+        """The findings of a lost directory whose replicas are not restored yet."""
+        return [one for one in self.findings if one.shard == NO_SHARD and one.repair == Repair.REBUILDING]
 
     def add(self, file: str, shard: int, detail: str, repair: Repair) -> bool:
         """Return whether the finding is new."""

@@ -15,7 +15,7 @@ RECENT_MS = 3 * 86_400_000  # how long repaired damage is reported; enough to ou
 _REPAIRS: Mapping[str, str] = {
     Repair.WAITING: "the replica waits until the others can do without it",
     Repair.CHECKING: "the file was rewritten, and is being checked for shards that lost records",
-    Repair.REBUILDING: "the replica is being rebuilt",
+    Repair.REBUILDING: "its data is being copied from other replicas",
     Repair.NO_COPY: "there is no other replica, so only a backup can help",
     Repair.REBUILT: "the replica was rebuilt",
     Repair.REMOVED: "the replica was removed from the node",

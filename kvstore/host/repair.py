@@ -201,6 +201,8 @@ class Repairs:
 
     def _repair_of(self, finding: Finding) -> Repair:
         group = finding.shard
+        if group == NO_SHARD and finding.repair == Repair.REBUILDING:
+            return finding.repair  # node/replacement ends it
         if group == NO_SHARD:
             return Repair.CHECKING if self.files_suspect else Repair.REWRITTEN
         replica = self._core.replicas.get(group)

@@ -98,8 +98,8 @@ class StoredIdentity:
         founders = tuple(address for _, node, address in identity.founders if node != identity.node)
         own = Membership(identity.cluster, identity.node, identity.name, saved.peers if saved else founders)
         former = saved.replaces if saved else None
-        if former is not None and not any(finding.repair == Repair.REPLACED for finding in health.findings):
-            health.add(former.file, NO_SHARD, former.reason, Repair.REPLACED)
+        if former is not None and not health.replacements():
+            health.add(former.file, NO_SHARD, former.reason, Repair.REBUILDING)  # see node/replacement
         if self._format_damage:
             logger.warning("%s; it was written again", self._format_damage)
             health.add(FORMAT, NO_SHARD, self._format_damage, Repair.REWRITTEN)

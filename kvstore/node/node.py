@@ -355,7 +355,9 @@ class Node:
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
         self._spawn(self.admin.retention.run(), "retention")
-        self._spawn(ReplacementUpkeep(membership, self._members, self.admin, self.gossip.driver).run(), "membership")
+        health = self.host.environment.disk_health
+        upkeep = ReplacementUpkeep(membership, self._members, self.admin, self.gossip.driver, health)
+        self._spawn(upkeep.run(), "membership")
         if self.etcd is not None:
             self._spawn(self.etcd.open_listeners(), "etcd-listeners")
             self._spawn(self.etcd.urls.run(), "etcd-urls")

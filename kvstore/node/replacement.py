@@ -3,7 +3,8 @@
 1. The cluster confirms that it does not need the former member (`set_aside_if_safe`).
 2. The intent is stored with a new node id, and the files are set aside.
 3. The node starts with empty stores and takes the former member's place (node/identity).
-4. Once the cluster has restored every replica, the old files may be deleted (`ReplacementUpkeep`).
+4. Once the cluster has restored every replica, the damage counts as repaired, and the old files may be deleted
+   (`ReplacementUpkeep`).
 
 Invariant: no file moves before step 1 succeeds, and none is deleted before step 4.
 """
@@ -20,6 +21,7 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.config import NodeConfig
+from kvstore.base.damage import DiskHealth, Repair
 from kvstore.base.errors import DamagedRecord, KVError, StartRefused
 from kvstore.base.ids import META_SHARD, random_id
 from kvstore.meta.member_status import Gossip
@@ -95,18 +97,24 @@ def _refusal(lost: DirectoryLost, config: NodeConfig, obstacle: str) -> str:
 class ReplacementUpkeep:
     """Keeps the stored membership intact and its peers current, and deletes old files that are no longer needed."""
 
-    def __init__(self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip) -> None:
+    def __init__(
+        self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, health: DiskHealth
+    ) -> None:
         assert own.replaces is None
         self._own = own
         self._store = store
         self._admin = admin
         self._gossip = gossip
+        self._health = health
         self._quiet = QuietLog(logger)
 
     async def run(self) -> None:
         check_at = self._gossip.now() + CHECK_SECONDS
         while True:
             await asyncio.sleep(ROUND_SECONDS)
+            for finding in self._health.replacements():
+                if await self._is_restored():
+                    self._health.advance(finding, Repair.REPLACED)
             due = self._gossip.now() >= check_at
             try:
                 self._record_peers(verify=due)
@@ -136,16 +144,19 @@ class ReplacementUpkeep:
             self._warn("damage", f"{error}; writing it again")
             return False
 
+    async def _is_restored(self) -> bool:
+        try:
+            return (
+                await self._admin.at_leader(META_SHARD, calls.replicas_restored(cluster=self._own.cluster))
+            ).restored
+        except KVError:
+            return False
+
     async def _delete_copies(self) -> None:
-        cluster = self._own.cluster
-        copies = self._store.expendable(cluster)
+        copies = self._store.expendable(self._own.cluster)
         if not copies:
             return
-        try:
-            restored = (await self._admin.at_leader(META_SHARD, calls.replicas_restored(cluster=cluster))).restored
-        except KVError:
-            return
-        if restored:
+        if await self._is_restored():
             for copy in copies:
                 await self._store.delete(copy)
                 logger.info("deleted the lost directory %s: every shard has all its replicas again", copy)

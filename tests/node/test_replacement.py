@@ -20,6 +20,7 @@ from kvstore.node.member_file import MemberFile
 from kvstore.replica.replica import Replica
 from kvstore.storage import lost_copies
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from tests.node.test_membership import QUICK
 
 KEYS = {b"key-%03d" % number: b"value-%d" % number for number in range(100)}
@@ -127,11 +128,14 @@ async def test_one_of_three_nodes_replaces_itself(monkeypatch: pytest.MonkeyPatc
         (directory / "notes.txt").write_text("the operator's")
         node = await cluster.start(name)
         assert node_id(node) != former
+        health = node.host.environment.disk_health
+        await until(lambda: not health.unrepaired())
+        assert all(node.host.core.replicas[shard].state is not None for shard in (1, 2))
         await replicated(cluster)
         members = {row["name"]: row for row in await node.admin.members()}
         assert sorted(members) == ["n1", "n2", "n3"]
         assert (members[name]["node_id"], members[name]["labels"]) == (node_id(node), {"zone": "a"})
-        (finding,) = node.host.environment.disk_health.findings
+        (finding,) = health.findings
         assert (finding.file, finding.repair) == (LOG_FILE, Repair.REPLACED)
 
         async def cleaned() -> bool:
