@@ -47,6 +47,8 @@ REFUSED_SECONDS = 0.5
 """Maximum backoff after a refused offer, which gives the receiver time to clear the conflict."""
 DAMAGED_SECONDS = 5.0
 """Backoff after a snapshot met damage, in case no other replica can take over."""
+VERIFIED_SECONDS = 300.0
+"""How long the result of a verification waits for a caller."""
 FOLLOWS_SECONDS = 1.0
 """Interval between checks of whether a receiver has caught up after its snapshot."""
 
@@ -109,6 +111,7 @@ class Snapshots:
         self.incoming: dict[int, Incoming] = {}
         self._sending: set[tuple[int, int]] = set()
         self._refused: dict[tuple[int, int], float] = {}  # (group, replica id) -> end of the backoff, in loop time
+        self._verifying: dict[Replica, asyncio.Task[bool]] = {}
         self._tasks = Tasks()
 
     # -- sending ---------------------------------------------------------------------------------------------------
@@ -138,10 +141,30 @@ class Snapshots:
         self._refused.pop(key, None)
         self._tasks.spawn(self._bring_up(replica, message, node, reader))
 
-    async def verify(self, replica: Replica) -> bool:
-        """Read what a snapshot would send. Return whether that was possible, and it is intact."""
-        reader = None if replica.state is None else self._open(replica, replica.state)
-        if reader is None:
+    async def verify(self, leader: Replica) -> bool:
+        """Read what a snapshot would send. Return whether that was possible, and it is intact.
+
+        A large shard can outlast its caller's timeout. The reading then continues, and a retry takes its result.
+        """
+        reading = self._verifying.get(leader)
+        if reading is None:
+            reading = self._verifying[leader] = self._tasks.spawn(self._read_all(leader))
+            loop = asyncio.get_running_loop()
+            reading.add_done_callback(lambda done: loop.call_later(VERIFIED_SECONDS, self._forget, leader, done))
+        await asyncio.wait([reading])  # which a cancelled caller leaves running
+        self._forget(leader, reading)
+        return not reading.cancelled() and reading.result()
+
+    def _forget(self, leader: Replica, reading: asyncio.Task[bool]) -> None:
+        if self._verifying.get(leader) is reading:
+            del self._verifying[leader]
+
+    async def _read_all(self, replica: Replica) -> bool:
+        while replica.is_leader and replica.state is not None and self.core.replicas.get(replica.group) is replica:
+            if (reader := self._open(replica, replica.state)) is not None:
+                break
+            await asyncio.sleep(self.environment.config.tick_ms / 1_000)
+        else:
             return False
         try:
             for number in count():

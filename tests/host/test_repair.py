@@ -141,3 +141,19 @@ async def test_a_state_that_is_older_than_its_log_is_lost():
         env.current, env.last_id = earlier
         with pytest.raises(DirectoryLost, match="older than the start of its log"):
             await node.boot()
+
+
+@simulated
+async def test_a_verification_that_outlasts_its_caller_serves_the_retry_and_no_later_one():
+    async with scrubbed() as (world, _):
+        node = await world.leader()
+        snapshots, opened = node.host.snapshots, []
+        open_snapshot = node.states.open_snapshot
+        node.states.open_snapshot = lambda *shard: opened.append(shard) or open_snapshot(*shard)
+        first = asyncio.create_task(snapshots.verify(node.replica))
+        await asyncio.sleep(0)
+        first.cancel()
+        await asyncio.sleep(5)
+        assert await snapshots.verify(node.replica) and len(opened) == 1
+        set_stored(node.disk.state_env, PREFIX + b"7", None)
+        assert not await snapshots.verify(node.replica)
