@@ -112,6 +112,10 @@ class MergeTarget(Struct):
     descriptor: ShardDescriptor
 
 
+class Damage(Struct):
+    damaged: bool
+
+
 class Rebuild(Struct):
     allowed: bool
 
@@ -146,6 +150,8 @@ def renewal_backlog(*, shard: int) -> None: ...
 def check_consistency(*, shard: int) -> Document: ...
 @operation(HASH_SECONDS_MAX + 60.0)
 def allow_rebuild(*, shard: int, replica: int) -> Rebuild: ...
+@operation(1.0, effect=False)
+def has_damage(*, shard: int) -> Damage: ...
 @operation(POLL_SECONDS + 3.0)
 def hash_start(*, node: str, shard: int, check: str, after: int | None, scheme: int) -> Position: ...
 @operation(POLL_SECONDS + 3.0, effect=False)

@@ -206,6 +206,7 @@ class ShardAdmin:
             wanted = None if key is None else bytes.fromhex(key)
         except ValueError:
             raise Invalid("the key is not hexadecimal") from None
+        await self._consistency.rebuilds.check_split(shard)
         done = await ShardSplit(self._host, shard, version=version).run(wanted, self._new_id, by_load=by_load)
         return calls.Split(shard, done.child or None, done.key.hex())
 

@@ -12,7 +12,7 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     replicas = host.core.replicas
 
     def apply_lag() -> dict[str, float]:
-        lags = [one.raw.commit - one.state.applied_index for one in replicas.values() if one.state]
+        lags = [one.raw.commit - one.state.applied_index for one in replicas.values() if one.state and not one.failed]
         return {"max": max(lags, default=0), "sum": sum(lags)}
 
     metrics.add_gauge("kvstore_raft_groups", host.core.role_counts)

@@ -147,7 +147,7 @@ class Repairs:
                 self._hand_overs.pop(group, None)
             elif replica.raw.role == Role.LEADER:
                 self._hand_over(replica, now_ms)
-            elif replica.raw.leader_id and not replica.corrupt and self.may_rebuild(replica):
+            elif replica.raw.leader_id and not (replica.corrupt or replica.removed) and self.may_rebuild(replica):
                 replica.stop_for_rebuild("damaged data on disk", witness=True)
         for group, index in tuple(self._bad_entries.items()):
             if self._compact_past(group, index):

@@ -91,7 +91,7 @@ async def _ask_any(
         except Invalid:
             failures.append(f"{address} runs a release before 0.5.0")
         except KVError as error:
-            failures.append(error.message)
+            failures.append(f"{address}: {error.message}")
         else:
             addresses.insert(0, addresses.pop(addresses.index(address)))
             return verdict

@@ -92,6 +92,17 @@ def test_a_node_that_is_down_is_started_before_any_recovery():
     assert finding.next[0].startswith("first start n3 again")
 
 
+def test_a_shard_that_was_split_off_a_witness_lacks_its_vote():
+    found = seen(down=["n3"], n1=disk(damage("waiting")))
+    witness = {"id": 2, "problem": "damaged data on disk", "witness": True, "applied": 9, "commit": 999_999}
+    found.statuses = {
+        "n1": {"shards": [witness, {"id": 3, "applied": 0}]},
+        "n2": {"shards": [{"id": shard, "role": "leader"} for shard in (2, 3)]},
+    }
+    assert only("damaged_quorum", found).what == "shard 3 can't be read or written: damaged on n1, and down on n3"
+    assert "apply_lag" not in dict(checks(found))
+
+
 def test_the_meta_group_can_stop_too():
     found = seen(n1=disk(damage("waiting", 1)))
     found.statuses = {

@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from kvstore.base.errors import Conflict
 from kvstore.base.limits import KIB
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -74,6 +75,8 @@ async def test_a_replica_keeps_its_data_and_its_vote_while_another_is_down(met_b
         assert await kv.get("key") == text
         assert replica.witness == (met_by == "write")
         await until(lambda: findings(cluster, damaged).scrub_passes > 1)
+        with pytest.raises(Conflict, match=f"until its damaged replica on {damaged} is repaired"):
+            await cluster.nodes[intact].admin.split(SHARD, b"m")
         for _ in range(15):
             await kv.put("other", bytes(KIB))
             await asyncio.sleep(0.2)
@@ -105,3 +108,14 @@ async def test_one_of_two_replicas_is_removed_and_added_again(met_by):
         await repaired(cluster, [damaged], meanwhile=has_majority)
         await request
         assert await kv.get("key") == text
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_drain_does_not_leave_a_damaged_replica_as_the_only_one(role):
+    async with holding_a_key(2) as (cluster, kv, names, text):
+        damaged, intact = names if role == "leader" else reversed(names)
+        flip(cluster.folder / damaged, text)
+        await cluster.nodes[damaged].admin.placement.drain(intact)
+        await until(lambda: (replica := replica_on(cluster, damaged)) and replica.is_only_voter, seconds=90)
+        assert await kv.get("key") == text
+        assert findings(cluster, damaged).findings

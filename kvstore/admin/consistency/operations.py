@@ -45,9 +45,9 @@ class ConsistencyAdmin:
         self._findings: dict[int, Report] = {}
         self._checking = asyncio.Lock()
         self._ids = count()
-        self._rebuilds = RebuildChecks(host, at_leader)
+        self.rebuilds = RebuildChecks(host, at_leader, self._call)
         self.handlers = [
-            *self._rebuilds.handlers,
+            *self.rebuilds.handlers,
             calls.check_consistency.handled_by(self._check_here),
             calls.hash_start.handled_by(self._hash_start),
             calls.hash_poll.handled_by(self._hash_poll),
@@ -71,7 +71,7 @@ class ConsistencyAdmin:
     async def run(self) -> None:
         """The node's background task."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._rebuilds.run())
+            tasks.create_task(self.rebuilds.run())
             await self._check_when_due()
 
     async def _check_when_due(self) -> None:

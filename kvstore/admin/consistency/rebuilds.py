@@ -16,7 +16,7 @@ import logging
 
 from kvstore.admin import calls
 from kvstore.admin.consistency.check import Send
-from kvstore.base.errors import KVError
+from kvstore.base.errors import Conflict, KVError
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.host.repair import ALLOWED_ELECTIONS
@@ -28,18 +28,18 @@ logger = logging.getLogger(__name__)
 
 RETRY_SECONDS_MIN = 0.25
 RETRY_SECONDS_MAX = 10.0
-REMOVE_SECONDS = 30.0
 
 
 class RebuildChecks:
-    def __init__(self, host: HostDriver, at_leader: Send[int]) -> None:
+    def __init__(self, host: HostDriver, at_leader: Send[int], at_node: Send[str]) -> None:
         self._host = host
         self._at_leader = at_leader
+        self._at_node = at_node
         self._waiting: dict[int, Replica] = {}
         self._asked = asyncio.Event()
         self._verifying = asyncio.Lock()
         self._leaving: dict[tuple[int, int], int] = {}  # (group, replica id) -> until when it may still look active
-        self.handlers = [calls.allow_rebuild.handled_by(self._decide)]
+        self.handlers = [calls.allow_rebuild.handled_by(self._decide), calls.has_damage.handled_by(self._has_damage)]
         host.repairs.ask_leader = self._ask
 
     def _ask(self, replica: Replica) -> None:
@@ -73,29 +73,47 @@ class RebuildChecks:
             self._host.repairs.on_allowed(replica)
         return reply.allowed
 
+    async def _has_damage(self, *, shard: int) -> calls.Damage:
+        replica = self._host.core.replicas.get(shard)
+        return calls.Damage(replica is not None and (replica.has_damage or replica.witness))
+
     # -- on the leader ----------------------------------------------------------------------------------------------
 
     async def _decide(self, *, shard: int, replica: int) -> calls.Rebuild:
         host = self._host
         async with self._verifying:
             leader = host.led(shard)
-            conf = leader.raw.conf_state
-            is_one_of_two = leader.raw.voter_peers == [replica]
-            if replica == leader.replica_id or not (is_one_of_two or self._may_spare(leader, replica)):
+            if leader.raw.voter_peers == [replica]:
+                await self._remove(leader, replica)
                 return calls.Rebuild(allowed=False)
-            assert leader.state is not None
-            epoch = leader.state.descriptor.conf
-            if not await host.snapshots.verify(leader) or host.led(shard).raw.conf_state != conf:
+            if replica == leader.replica_id or not self._may_spare(leader, replica):
                 return calls.Rebuild(allowed=False)
-            if is_one_of_two:
-                await self._remove(leader, replica, epoch)
-                return calls.Rebuild(allowed=False)
-            if not self._may_spare(leader, replica):  # reading may have taken minutes
+            intact = await host.snapshots.verify(leader)  # this may take minutes
+            if not (intact and host.led(shard) is leader and self._may_spare(leader, replica)):
                 return calls.Rebuild(allowed=False)
             environment = host.environment
             hold_ms = 2 * ALLOWED_ELECTIONS * environment.config.election_ms
             self._leaving[shard, replica] = environment.clock.boot_ms() + hold_ms
             return calls.Rebuild(allowed=True)
+
+    async def check_split(self, shard: int) -> None:
+        """Raise Conflict if the majority depends on a damaged replica. A witness would not apply the split, and the new
+        shard would lack its vote."""
+        leader, environment = self._host.led(shard), self._host.environment
+        if not environment.cluster_version.allows(Feature.INVENTORY):
+            return
+        for peer in [peer for peer in leader.raw.voter_peers if not self._may_spare(leader, peer)]:
+            node = leader.node_of.get(peer, "")
+            try:
+                reply = await self._at_node(node, calls.has_damage(shard=shard))
+            except KVError:
+                continue
+            if reply.damaged:
+                address = environment.address_of(node)
+                raise Conflict(
+                    f"shard {shard} cannot be split until its damaged replica on {address.name if address else node} "
+                    "is repaired; run `kvctl doctor`"
+                )
 
     def _may_spare(self, leader: Replica, replica: int) -> bool:
         """Whether the other voters are a majority that follows the log."""
@@ -108,8 +126,11 @@ class RebuildChecks:
                 absent.add(peer)
         return leader.raw.has_quorum_without(absent)
 
-    async def _remove(self, leader: Replica, replica: int, epoch: int) -> None:
+    async def _remove(self, leader: Replica, replica: int) -> None:
+        assert leader.state is not None
         logger.warning("group %d: removing the damaged replica %d, to be added again", leader.group, replica)
-        change = ReplicaChange(self._host, leader.group, timeout_seconds=REMOVE_SECONDS, conf=epoch)
+        change = ReplicaChange(
+            self._host, leader.group, timeout_seconds=calls.CHANGE_SECONDS_MAX, conf=leader.state.descriptor.conf
+        )
         with contextlib.suppress(TimeoutError):  # the replica asks again
             await change.remove(leader.node_of[replica])

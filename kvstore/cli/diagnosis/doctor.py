@@ -364,7 +364,8 @@ def _lagging(evidence: Evidence) -> Iterator[Finding]:
 
 def _apply_lag(evidence: Evidence) -> Iterator[Finding]:
     for name, status in sorted(evidence.statuses.items()):
-        lags = [(one["commit"] - one["applied"], one["id"]) for one in status.get("shards", ()) if one.get("applied")]
+        running = [one for one in status.get("shards", ()) if one.get("applied") and not one.get("problem")]
+        lags = [(one["commit"] - one["applied"], one["id"]) for one in running]
         lag, shard = max(lags, default=(0, 0))
         if lag > LAG_ENTRIES:
             yield Finding(

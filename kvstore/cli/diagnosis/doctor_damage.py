@@ -96,10 +96,14 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
     voters[META_SHARD] = []  # it has no route
     led, failed = set(), set()
     for name, status in evidence.statuses.items():
+        has_witness = any(replica.get("witness") for replica in status.get("shards", ()))
         for replica in status.get("shards", ()):
             if replica.get("damaged"):  # it lost part of its log, and does not vote
                 damaged.setdefault(name, set()).add(replica["id"])
-            if replica.get("problem") and not replica.get("witness"):
+            if replica.get("applied") == 0 and has_witness:  # the other half of a split that the witness did not apply
+                damaged.setdefault(name, set()).add(replica["id"])
+                failed.add((name, replica["id"]))
+            elif replica.get("problem") and not replica.get("witness"):
                 failed.add((name, replica["id"]))
             elif replica.get("role") == "leader":
                 led.add(replica["id"])
