@@ -120,7 +120,7 @@ class LeaseInfo(msgspec.Struct, array_like=True, tag=17, gc=False, frozen=True):
     owner: str
     serial: int  # rises with every attachment
     keys: list[bytes] = []
-    unverified: list[bytes] = []  # keys of other shards; each is attached only if its GetTtl names this lease
+    unverified: list[bytes] = []  # locked, or in other shards; each is attached only if its GetTtl names this lease
     cursor: bytes | None = None  # None = finished
 
 

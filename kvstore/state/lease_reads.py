@@ -1,29 +1,36 @@
-"""Reads of a shard's leases. They take bounded time, so a page may be short or empty."""
+"""Reads of a shard's leases. They take bounded time, so a page may be short or empty.
+
+Invariant: a live lease's key that a prepared transaction may attach or detach is listed as unverified. The transaction
+           may be acknowledged already, and the caller's GetTtl waits for its lock.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from kvstore.base.key_groups import group_end
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
-from kvstore.operations import Result
-from kvstore.operations.leases import InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
+from kvstore.operations import LeasedPut, Result
+from kvstore.operations.leases import AttachKey, InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
 from kvstore.state.data import ShardData
-from kvstore.state.lease_records import SWEEP, parse_entry
+from kvstore.state.lease_records import SWEEP, entry_key, parse_entry
 from kvstore.state.leases import NOT_OWNER, Keys, Leases
+from kvstore.state.locks import Locks
 from kvstore.storage.planes import LEASES
 
 PAGE_KEYS_MAX = 2_000  # a page of leases ends once this many of their keys were checked against the caller's grants
 
 
-def read_leases(store: ShardData, shard: Keys, leases: Leases, operation: LeaseRead) -> Result:
+def read_leases(store: ShardData, shard: Keys, leases: Leases, locks: Locks, operation: LeaseRead) -> Result:
     if isinstance(operation, LeaseTtl):
         return leases.timers.left_ms(shard.prefix + operation.key)
     if isinstance(operation, ListLeases):
         return _list(shard, leases, operation)
-    return _inspect(store, shard.prefix, leases, operation)
+    return _inspect(store, shard, leases, locks, operation)
 
 
-def _inspect(store: ShardData, prefix: bytes, leases: Leases, operation: InspectLease) -> Result:
-    home = prefix + operation.key
+def _inspect(store: ShardData, shard: Keys, leases: Leases, locks: Locks, operation: InspectLease) -> Result:
+    home = shard.prefix + operation.key
     if (lease := leases.at(home)) is None:
         return None
     if (denied := leases.denial(home, lease, operation.owner, keys=operation.limit > 0)) is not None:
@@ -32,15 +39,32 @@ def _inspect(store: ShardData, prefix: bytes, leases: Leases, operation: Inspect
     unverified: list[bytes] = []
     cursor = None
     # The sweeper must not see the keys of an ended etcd lease: it might delete them one by one.
-    if operation.limit and lease.listed and not (lease.ended and leases.etcd):
+    if operation.limit and not (lease.ended and leases.etcd):
         start, end = LEASES + home + operation.cursor + b"\0", LEASES + group_end(home)
         pairs, last = store.page(start, end, limit=operation.limit, bytes_max=SCAN_BYTES_MAX)
+        listed = {stored: parse_entry(record)[1] for stored, record in pairs}
+        for key in () if lease.ended else _being_attached(locks, operation):
+            if start <= (stored := entry_key(home, key)) <= (last or end):
+                listed[stored] = key
+        page = sorted(listed)[: operation.limit]
+        last = page[-1] if len(page) < len(listed) else last
         cursor = None if last is None else last.removeprefix(LEASES + home)
-        for _, record in pairs:
-            _, key = parse_entry(record)
-            (keys if leases.holds(lease.id, prefix + key) else unverified).append(key)
+        for key in map(listed.__getitem__, page):
+            is_settled = lease.ended or not shard.is_locked(shard.prefix + key)
+            (keys if is_settled and leases.holds(lease.id, shard.prefix + key) else unverified).append(key)
     timers = leases.timers
     return LeaseInfo(lease.id, lease.ttl_ms, timers.left_ms(home), lease.owner, timers.serial, keys, unverified, cursor)
+
+
+def _being_attached(locks: Locks, operation: InspectLease) -> Iterator[bytes]:
+    """The keys that prepared transactions would attach, as far as the caller may see them."""
+    owner = operation.owner
+    for parts in locks.parts.values():
+        for intent in (intent for part in parts for intent in (*part.then, *part.otherwise)):
+            if isinstance(intent, AttachKey | LeasedPut) and intent.lease == operation.lease:
+                key = intent.attached if isinstance(intent, AttachKey) else intent.key
+                if isinstance(owner, str) or key.startswith(owner.prefixes):
+                    yield key
 
 
 def _list(shard: Keys, leases: Leases, operation: ListLeases) -> LeasePage:

@@ -136,7 +136,7 @@ def _execute(
             loaded += 0 if record is None else len(record.value)
             results.append(None if record is None else executor.leases.of_key(key) or executor.timers.left_ms(key))
         elif isinstance(operation, LeaseRead):
-            results.append(read_leases(executor.store, executor, executor.leases, operation))
+            results.append(read_leases(executor.store, executor, executor.leases, executor.locks, operation))
             loaded += _size(results[-1])
         elif history is None:
             results.append(NOT_ACTIVATED)

@@ -145,6 +145,28 @@ def test_an_ended_lease_waits_for_a_prepared_attachment(machine):
     assert (stored(machine), machine.state.revision) == ([], 2)
 
 
+@pytest.mark.parametrize("limit", [1, 2, 10])
+def test_keys_that_a_prepared_transaction_attaches_or_detaches_are_unverified(machine, limit):
+    """The transaction may have been acknowledged by another shard."""
+
+    def listed(owner=""):
+        keys, unverified, cursor = [], [], b""
+        while cursor is not None:
+            page = read(machine, InspectLease(0, ID, limit, cursor, owner))
+            assert len(page.keys + page.unverified) <= limit
+            keys, unverified, cursor = keys + page.keys, unverified + page.unverified, page.cursor
+        return sorted(keys), sorted(unverified)
+
+    remote = prepare(machine, attach(b"x", b"y"))
+    assert listed() == ([], [b"x", b"y"])
+    machine.plain(attach(b"a", b"b"))
+    local = prepare(machine, Txn(0, [], [Put(0, b"b", b""), LeasedPut(0, b"c", b"", ID)]))
+    assert listed() == ([b"a"], [b"b", b"c", b"x", b"y"])
+    assert listed(ScopedOwner("ann", (b"a", b"b", b"x"))) == ([b"a"], [b"b", b"x"])
+    machine.plain(remote, local)
+    assert listed()[0] == [b"a", b"c"]
+
+
 def test_a_snapshot_lock_delays_deletion_but_not_renewal(machine):
     machine.plain(attach(b"a", b"b"))
     release = prepare(machine, None)
