@@ -133,8 +133,12 @@ async def test_node_with_a_cut_file_replaces_itself(tmp_path: Path, part: str) -
         await cluster.start("n2")
         await cluster.wait_ready()
         assert len(list(cluster["n2"].data.glob(f"lost-*/{part}/data.mdb"))) == 1, "the lost one is kept"
-        (finding,) = (await cluster.get("n2", "/v1/status"))["disk"]["findings"]
-        assert (finding["file"], finding["repair"]) == (f"{part}/data.mdb", "replaced")
+
+        async def replaced() -> bool:
+            (finding,) = (await cluster.get("n2", "/v1/status"))["disk"]["findings"]
+            return (finding["file"], finding["repair"]) == (f"{part}/data.mdb", "replaced")
+
+        await until(replaced, seconds=60)
         async with cluster.client() as kv:
             await cluster.wait_replicated(*ALL)
             await cluster.kill("n3")

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
@@ -61,15 +60,16 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
             dropped, intact = sorted(set(NAMES) - {leader})
 
             async def send_no_snapshots(local):
-                local.nodes[leader].host.snapshots.send = lambda *_: None
+                for node in local.nodes.values():
+                    node.host.snapshots.send = lambda *_: None
 
             on_loop(cluster, send_no_snapshots)
             flip(tmp_path / dropped, data[b"010"])
             assert rest(cluster, dropped, "GET", "kv/default/010?consistency=stale") == data[b"010"]
             eventually(lambda: (replica := replica_on(cluster, dropped)) and replica.state is None)
             flip(tmp_path / leader, data[b"150"])
-            with pytest.raises(KVError):
-                kv.put(b"150", data[b"150"], timeout=3)  # applying it stops the leader
+            kv.put(b"150", data[b"150"])  # applying it stops the leader, whose rebuild has to wait for the other
+            assert replica_on(cluster, leader).witness
         for name in NAMES:
             cluster.stop(name)
 
