@@ -163,10 +163,8 @@ class Answers:
                 return None
 
         leases, records = self._model.leases, self._model.records
-        listed = await _each(leases, keys_of)
-        found = {(lease, key): True for lease in leases for key in listed[lease] or ()}
-        compare("leases", {lease: listed[lease] is not None for lease in leases}, dict.fromkeys(leases, True))
-        compare("the keys of leases", found, {(one.lease, key): True for key, one in records.items() if one.lease})
+        expected = {lease: sorted(key for key in records if records[key].lease == lease) for lease in leases}
+        compare("the keys of leases", await _each(leases, keys_of), expected)
 
     async def _key_history(self) -> None:
         async def changes(key: bytes) -> list[Change]:
