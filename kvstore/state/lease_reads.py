@@ -13,7 +13,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
 from kvstore.operations import LeasedPut, Result
 from kvstore.operations.leases import AttachKey, InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
 from kvstore.state.data import ShardData
-from kvstore.state.lease_records import SWEEP, entry_key, parse_entry
+from kvstore.state.lease_records import SWEEP, Lease, entry_key, parse_entry
 from kvstore.state.leases import NOT_OWNER, Keys, Leases
 from kvstore.state.locks import Locks
 from kvstore.storage.planes import LEASES
@@ -40,20 +40,31 @@ def _inspect(store: ShardData, shard: Keys, leases: Leases, locks: Locks, operat
     cursor = None
     # The sweeper must not see the keys of an ended etcd lease: it might delete them one by one.
     if operation.limit and not (lease.ended and leases.etcd):
-        start, end = LEASES + home + operation.cursor + b"\0", LEASES + group_end(home)
-        pairs, last = store.page(start, end, limit=operation.limit, bytes_max=SCAN_BYTES_MAX)
-        listed = {stored: parse_entry(record)[1] for stored, record in pairs}
-        for key in () if lease.ended else _being_attached(locks, operation):
-            if start <= (stored := entry_key(home, key)) <= (last or end):
-                listed[stored] = key
-        page = sorted(listed)[: operation.limit]
-        last = page[-1] if len(page) < len(listed) else last
-        cursor = None if last is None else last.removeprefix(LEASES + home)
-        for key in map(listed.__getitem__, page):
+        page, cursor = _key_page(store, home, lease, locks, operation)
+        for key in page:
             is_settled = lease.ended or not shard.is_locked(shard.prefix + key)
             (keys if is_settled and leases.holds(lease.id, shard.prefix + key) else unverified).append(key)
     timers = leases.timers
     return LeaseInfo(lease.id, lease.ttl_ms, timers.left_ms(home), lease.owner, timers.serial, keys, unverified, cursor)
+
+
+def _key_page(
+    store: ShardData, home: bytes, lease: Lease, locks: Locks, operation: InspectLease
+) -> tuple[list[bytes], bytes | None]:
+    """A page of the list and the next cursor. Keys that are being attached stand where the list will have them."""
+    start, end = LEASES + home + operation.cursor + b"\0", LEASES + group_end(home)
+    pairs, last = (
+        store.page(start, end, limit=operation.limit, bytes_max=SCAN_BYTES_MAX) if lease.listed else ([], None)
+    )
+    listed = {stored: parse_entry(record)[1] for stored, record in pairs}
+    if not lease.ended:
+        for key in _being_attached(locks, operation):
+            if start <= (stored := entry_key(home, key)) <= (last or end):
+                listed[stored] = key
+    page = sorted(listed)[: operation.limit]
+    if len(page) < len(listed):
+        last = page[-1]
+    return [listed[stored] for stored in page], None if last is None else last.removeprefix(LEASES + home)
 
 
 def _being_attached(locks: Locks, operation: InspectLease) -> Iterator[bytes]:
