@@ -123,7 +123,7 @@ class NodeStatus:
             "joint": bool(replica.raw.conf_state.voters_outgoing),  # a membership change is in progress
             "replicas": [
                 {
-                    "node": place.name if (place := self._environment.address_of(one.node)) else one.node,
+                    "node": self._environment.name_of(one.node),
                     "replica_id": one.replica_id,
                     "role": ReplicaRole(one.role).name.lower(),
                     "match": progress[one.replica_id].match if one.replica_id in progress else None,

@@ -77,9 +77,7 @@ JOURNAL_STORE_BYTES = 8 * MIB  # journal size that triggers a transfer to LMDB
 JOURNAL_BYTES_MAX = 64 * MIB  # journal data not yet in LMDB; further writes wait
 SNAPSHOT_CHUNK_BYTES = 256 * KIB
 SNAPSHOT_LOG_KEEP_BYTES = 256 * MIB  # a snapshot is abandoned if it pins more log than this and than the data size
-WITNESS_LOG_BYTES_MAX = (
-    1_024 * MIB
-)  # a replica that applies nothing cannot compact its log; beyond this it stops voting
+WITNESS_LOG_BYTES_MAX = 1_024 * MIB  # a witness cannot compact its log; beyond this it stops voting
 SNAPSHOT_SECONDS_MAX = 600
 SNAPSHOT_BYTES_PER_SECOND_MIN = 1 * MIB  # a Raft snapshot gets another second for this much data
 SNAPSHOT_BYTES_PER_SECOND = 64 * MIB

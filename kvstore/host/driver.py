@@ -446,7 +446,7 @@ class HostDriver:
             if not self.flusher.in_flight:
                 self.lifecycle.split_apply.delete_unwanted()
         for node in silent:
-            logger.info("peer %s has been silent for an election timeout", self._name(node))
+            logger.info("peer %s has been silent for an election timeout", self.environment.name_of(node))
         self._schedule_tick()  # relative to now: missed ticks are skipped
         self.schedule_iteration()
 
@@ -472,12 +472,14 @@ class HostDriver:
             if replica is not None:
                 replica.peers_gone = True
         elif not replica.removed:
-            logger.info("group %d: %s reports that replica %d was removed", group, self._name(node), replica_id)
+            logger.info(
+                "group %d: %s reports that replica %d was removed", group, self.environment.name_of(node), replica_id
+            )
             replica.on_removed()
             self.mark(replica)
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
-        logger.info("connected with %s", self._name(node))
+        logger.info("connected with %s", self.environment.name_of(node))
         self.environment.cluster_time.on_peer_clock(node, wall_ms)
         if self._closed:
             return
@@ -496,7 +498,9 @@ class HostDriver:
 
     def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str) -> None:
         if orphans:
-            logger.info("peer %s exited or restarted; %d groups need a new leader", self._name(node), len(orphans))
+            logger.info(
+                "peer %s exited or restarted; %d groups need a new leader", self.environment.name_of(node), len(orphans)
+            )
             self._campaigns.on_peer_crash(orphans, now=self._loop.time())
         self._arm_campaign_timer(0.0)
         self.schedule_iteration()
@@ -533,10 +537,6 @@ class HostDriver:
 
     def snapshot_resume_at(self, node: str, header: bytes) -> int:
         return self.snapshots.resume_at(header)
-
-    def _name(self, node: str) -> str:
-        place = self.environment.address_of(node)
-        return place.name if place is not None else node
 
     # -- status -----------------------------------------------------------------------------------------------------
 

@@ -145,10 +145,9 @@ class ReplacementUpkeep:
             return False
 
     async def _is_restored(self) -> bool:
+        call = calls.replicas_restored(cluster=self._own.cluster)
         try:
-            return (
-                await self._admin.at_leader(META_SHARD, calls.replicas_restored(cluster=self._own.cluster))
-            ).restored
+            return (await self._admin.at_leader(META_SHARD, call)).restored
         except KVError:
             return False
 

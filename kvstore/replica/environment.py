@@ -200,3 +200,8 @@ class Environment:
 
     def address_of(self, node: str | None) -> NodeAddress | None:
         return self.addresses.get(node) if node is not None else None
+
+    def name_of(self, node: str) -> str:
+        """The node's name, or its id if that is not known."""
+        place = self.address_of(node)
+        return place.name if place is not None else node

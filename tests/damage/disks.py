@@ -55,22 +55,20 @@ def emptied(page):
     return page[:LOWER_AT] + (HEADER_BYTES + 2).to_bytes(2, "little") + page[LOWER_AT + 2 :]
 
 
+async def is_flushed(local, shard):
+    """Whether every replica of the shard has flushed all that is committed. Asks the others to."""
+    replicas = [(node, node.host.core.replicas.get(shard)) for node in local.nodes.values()]
+    commit = max(replica.raw.commit for _, replica in replicas if replica)
+    behind = False
+    for node, replica in replicas:
+        store = node.host.environment.state_store
+        if replica and (store.flushing or shard not in store.shards() or store.shards()[shard].applied_index < commit):
+            node.host.environment.flush_wanted = behind = True
+    return not behind
+
+
 def flush(cluster, shard):
-    """Wait until every replica of the shard has flushed all that is committed."""
-
-    async def flushed(local):
-        replicas = [(node, node.host.core.replicas.get(shard)) for node in local.nodes.values()]
-        commit = max(replica.raw.commit for _, replica in replicas if replica)
-        behind = False
-        for node, replica in replicas:
-            store = node.host.environment.state_store
-            if replica and (
-                store.flushing or shard not in store.shards() or store.shards()[shard].applied_index < commit
-            ):
-                node.host.environment.flush_wanted = behind = True
-        return not behind
-
-    eventually(lambda: on_loop(cluster, flushed))
+    eventually(lambda: on_loop(cluster, lambda local: is_flushed(local, shard)))
 
 
 class Damage:

@@ -9,7 +9,7 @@ from kvstore.base.errors import Conflict
 from kvstore.base.limits import KIB
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from tests.damage.disks import SETTINGS, flip, marker
+from tests.damage.disks import SETTINGS, flip, is_flushed, marker
 
 pytestmark = pytest.mark.slow
 
@@ -35,18 +35,7 @@ async def holding_a_key(nodes):
         text = marker()
         await kv.put("key", text)
         leader = await cluster.leader(SHARD)
-        commit = replica_on(cluster, leader).raw.commit
-        for node in cluster.nodes.values():
-            environment = node.host.environment
-
-            def is_flushed(environment=environment):
-                environment.flush_wanted = True
-                store = environment.state_store
-                return not store.flushing and store.shards()[SHARD].applied_index >= commit
-
-            await until(is_flushed)
-            await until(lambda environment=environment: not environment.flush_wanted)
-            await until(lambda environment=environment: not environment.state_store.flushing)
+        await until(lambda: is_flushed(cluster, SHARD))
         yield cluster, kv, sorted(cluster.nodes, key=lambda name: name != leader), text
 
 

@@ -109,9 +109,8 @@ class RebuildChecks:
             except KVError:
                 continue
             if reply.damaged:
-                address = environment.address_of(node)
                 raise Conflict(
-                    f"shard {shard} cannot be split until its damaged replica on {address.name if address else node} "
+                    f"shard {shard} cannot be split until its damaged replica on {environment.name_of(node)} "
                     "is repaired; run `kvctl doctor`"
                 )
 
