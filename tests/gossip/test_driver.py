@@ -108,19 +108,23 @@ async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
 
 async def test_a_restarted_node_is_another_incarnation_and_old_datagrams_of_it_are_refused() -> None:
     async with cluster(secrets=(SECRET,)) as (one, two, three):
+        await until(lambda: three.endpoint.sent)
         recorded = [datagram for _, datagram in three.endpoint.sent[-20:]]
         await three.stop()
         again = Node("n3", port=three.port, seeds=[one.address], secrets=(SECRET,), boots=2)
-        await start_all(again)
-        await until(lambda: again.state("n2") == ALIVE)
-        await until(lambda: all(node.driver.member(again.id).incarnation >= 2_000_000 for node in (one, two)))  # type: ignore[union-attr]
-        before = one.driver.refused().get("replayed", 0)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as replayer:
-            for datagram in recorded:
-                replayer.sendto(datagram, ("127.0.0.1", one.port))
-            await until(lambda: one.driver.refused().get("replayed", 0) == before + len(recorded))
-        assert one.state("n3") == ALIVE
-        await again.stop()
+        try:
+            await again.start()
+            await until(lambda: all(node.driver.member(again.id).incarnation >= 2_000_000 for node in (one, two)))  # type: ignore[union-attr]
+            # n2 may have passed on the new incarnation before n1 has heard from the new process itself.
+            await until(lambda: numbers_seen(one).get(again.id, (0, 0))[0] == 2)
+            before = one.driver.refused().get("replayed", 0)
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as replayer:
+                for datagram in recorded:
+                    replayer.sendto(datagram, ("127.0.0.1", one.port))
+                await until(lambda: one.driver.refused().get("replayed", 0) >= before + len(recorded))
+            assert one.state("n3") == ALIVE
+        finally:
+            await again.stop()
 
 
 async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
