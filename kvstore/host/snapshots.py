@@ -181,15 +181,19 @@ class Snapshots:
         return True
 
     def _open(self, replica: Replica, state: ShardState) -> SnapshotReader | None:
-        """Open the flushed state, or return None if it is not ready. State that predates a split is never sent, because
-        the receiver may already have the child."""
+        """Open the flushed state, or return None if it is not ready or is damaged. State that predates a split is never
+        sent, because the receiver may already have the child."""
         store = self.environment.state_store
         image = store.shards().get(replica.group)
         flushed = None if image is None else decode_meta(image.meta).descriptor
         if flushed is None or flushed.version != state.descriptor.version:
             self.environment.flush_wanted = True
             return None
-        return store.open_snapshot(replica.group, flushed.start, flushed.end)
+        try:
+            return store.open_snapshot(replica.group, flushed.start, flushed.end)
+        except DamagedRecord as error:
+            replica.report_damage(error)
+            return None
 
     async def _bring_up(self, replica: Replica, message: Message, node: str, reader: SnapshotReader) -> None:
         """Send the snapshot, and pin the log until the receiver has caught up with later entries."""

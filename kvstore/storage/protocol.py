@@ -346,11 +346,12 @@ class StateStore(Protocol):
         """Open the shard as last flushed. Returns None if it has no image or a flush is completing; retry later.
 
         `start` and `end` are the range of the *flushed* image (`shards()`). A backup may pass a subrange and
-        `sessions=False`, which limits the chunks to users' records: no sessions, planes or history.
+        `sessions=False`, which limits the chunks to users' records: no sessions, planes or history. Raises FileDamaged.
         """
 
     def open_view(self, header: SnapshotHeader, ranges: Sequence[tuple[bytes, bytes]] = ()) -> RangeView:
-        """The records of these sorted ranges as they are now; by default, of the header's range and its planes."""
+        """The records of these sorted ranges as they are now; by default, of the header's range and its planes.
+        Raises FileDamaged."""
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         """Whether the range has few enough unflushed changes for an install or destruction to drop in one step."""

@@ -11,6 +11,7 @@ from kvstore.base.shards import keyspace_prefix
 from kvstore.host.scrub import Scrubber
 from kvstore.operations import Delete, DeleteRange, Put
 from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.keys import DATA, INVENTORY, LogKind, log_key
 from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import LogWrite, nobody_waits
@@ -157,3 +158,12 @@ async def test_a_verification_that_outlasts_its_caller_serves_the_retry_and_no_l
         assert await snapshots.verify(node.replica) and len(opened) == 1
         set_stored(node.disk.state_env, PREFIX + b"7", None)
         assert not await snapshots.verify(node.replica)
+
+
+@simulated
+async def test_a_file_that_cannot_be_opened_for_a_snapshot_is_repaired():
+    async with scrubbed() as (world, _):
+        node = await world.leader()
+        set_stored(node.disk.state_env, STATE_LAYOUT.commit_key, None)
+        assert node.host.snapshots._open(node.replica, node.replica.state) is None
+        assert isinstance(node.environment.work.damaged[SHARD], FileDamaged)
