@@ -136,7 +136,7 @@ def check_etcd(history: History) -> Iterator[Complaint]:
     for drain, (revision, records, leases, compacted, watchers) in results(history, "drain"):
         problems = [f"{row[0]} outlived its lease" for row in records if Record(*row).lease]
         problems += [f"{leases} leases never ended"] if leases else []
-        limit = revision if disk_was_full(history, drain) else compacted
+        limit = revision + 1 if disk_was_full(history, drain) else compacted  # it drops the latest change too
         for rows in watchers:
             problems += check_watcher([Segment.decode(row) for row in rows], changes, revision, limit)
         yield from (Complaint(text, [drain]) for text in problems)

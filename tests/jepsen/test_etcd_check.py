@@ -27,8 +27,8 @@ CORRECT = {
 }
 
 
-def check(**changed):
-    steps = []
+def check(*steps, **changed):
+    steps = list(steps)
     for process, (kind, f, key, argument, result) in enumerate((CORRECT | changed).values()):
         steps += [(process, "invoke", f, key, argument), (process, kind, f, key, result)]
     return judge("etcd", *steps)[1]
@@ -71,6 +71,13 @@ def test_only_a_watch_from_a_compacted_revision_may_lack_a_previous_value():
     segment = [ROOT, 4, 4, [[DELETED, None]], 0]
     assert check(drain=drain(segment, compacted=4)) == []
     assert any("a prev_kv" in line for line in check(drain=drain(segment, compacted=3)))
+
+
+def test_only_a_full_disk_may_drop_the_latest_change():
+    full = ("nemesis", "invoke", "disk-full", None, None)
+    assert check(full, drain=drain([ROOT, 2, 1, [], 5])) == []
+    assert any("as compacted to 5" in line for line in check(drain=drain([ROOT, 2, 1, [], 5], compacted=4)))
+    assert any("as compacted to 6" in line for line in check(full, drain=drain([ROOT, 2, 1, [], 6])))
 
 
 def test_a_range_delete_must_be_whole():
