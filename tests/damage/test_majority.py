@@ -108,3 +108,20 @@ async def test_a_drain_does_not_leave_a_damaged_replica_as_the_only_one(role):
         await until(lambda: (replica := replica_on(cluster, damaged)) and replica.is_only_voter, seconds=90)
         assert await kv.get("key") == text
         assert findings(cluster, damaged).findings
+
+
+async def test_a_lower_replication_factor_does_not_remove_the_last_intact_replica():
+    async with holding_a_key(3) as (cluster, kv, (*damaged, intact), text):
+        await cluster.kill(intact)
+        for name in damaged:
+            flip(cluster.folder / name, text)
+        await cluster.nodes[damaged[0]].admin.placement.set_settings({"replication_factor": 2})
+
+        def voters():
+            replicas = [replica_on(cluster, name) for name in cluster.nodes]
+            return min((len(one.raw.conf_state.voters) for one in replicas if one and one.is_leader), default=3)
+
+        await until(lambda: voters() == 2 or any(findings(cluster, name).findings for name in damaged), seconds=90)
+        assert voters() == 3
+        await cluster.start(intact)
+        assert await kv.get("key") == text

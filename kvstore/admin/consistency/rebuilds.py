@@ -127,9 +127,9 @@ class RebuildChecks:
 
     async def _remove(self, leader: Replica, replica: int) -> None:
         assert leader.state is not None
-        logger.warning("group %d: removing the damaged replica %d, to be added again", leader.group, replica)
         change = ReplicaChange(
             self._host, leader.group, timeout_seconds=calls.CHANGE_SECONDS_MAX, conf=leader.state.descriptor.conf
         )
         with contextlib.suppress(TimeoutError):  # the replica asks again
             await change.remove(leader.node_of[replica])
+            logger.warning("group %d: removed the damaged replica %d, to be added again", leader.group, replica)

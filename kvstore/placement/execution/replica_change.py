@@ -3,7 +3,8 @@
 Every change uses joint consensus, and waits until the previous one has been applied.
 
 Invariant: the change can be interrupted at any point and leaves a working membership; safety does not depend on it.
-Invariant: the leader reads its own copy to the end before it becomes the only voter. It may be damaged unnoticed.
+Invariant: before it removes a voter without adding one, the leader reads its own copy to the end. The voter may have
+           the last intact copy. An added voter is intact, because every snapshot is verified.
 """
 
 from __future__ import annotations
@@ -82,9 +83,9 @@ class ReplicaChange:
             if place.replica_id == self._leader().replica_id:
                 self._hand_over()
             leader = await self._settled()
-            if leader.raw.voter_peers == [place.replica_id] and not await self._host.snapshots.verify(leader):
+            if place.role == ReplicaRole.VOTER and not await self._host.snapshots.verify(leader):
                 raise Unavailable(
-                    f"shard {self._group} keeps its second replica, because the leader could not verify its own copy; "
+                    f"shard {self._group} keeps the replica, because the leader could not verify its own copy; "
                     "run `kvctl doctor`"
                 )
             await self._change(ConfChangeSingle(ConfChangeKind.REMOVE, place.replica_id))
