@@ -118,6 +118,15 @@ def keep_priority() -> Generator[None]:
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def short_collections() -> Generator[None]:
+    """Freeze again after each file, since a simulation unfreezes everything. A collection of the whole heap stops
+    this process for seconds on a busy machine, which exceeds the timeouts of the clients and nodes in it."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def no_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stopping node never gives up on a request, so a drain that waits for the wrong thing hangs the test."""
