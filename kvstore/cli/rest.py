@@ -78,6 +78,8 @@ class Rest:
         for problem in filter(None, map(tls_problem, errors)):
             return CommandFailed("TLS_ERROR", problem, hint=failure.ACCESS_HINTS["TLS_ERROR"])
         cause = max((disconnect_hint(error, self._credentials) for error in errors), default="")
+        if errors and all(isinstance(error, TimeoutError) for error in errors):
+            cause = " in time"
         return CommandFailed(
             "UNREACHABLE",
             f"no node answers at {', '.join(self.endpoints)}{cause}",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from kvstore.base.errors import Timeout, Unavailable
@@ -179,6 +181,13 @@ def test_no_cluster_there() -> None:
     for command in ("status", "members", "shards", "routes", "operators"):
         line = nowhere.error(command, exit_code=1)
         assert line.startswith("kvctl: UNREACHABLE: no node answers at http://127.0.0.1:1 (hint: ")
+
+
+def test_an_endpoint_that_accepts_and_stays_silent() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        line = Kvctl(url).error("--timeout", "0.3", "members", exit_code=1)
+    assert line.startswith(f"kvctl: UNREACHABLE: no node answers at {url} in time (hint: ")
 
 
 class Failing:
