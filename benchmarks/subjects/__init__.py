@@ -60,6 +60,6 @@ SUBJECTS = {
     "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
     "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),
-    "integrity": Subject(integrity.measure, 330, "cold data beside release 0.4.0, and the scrub"),
+    "integrity": Subject(integrity.measure, 600, "cold data beside release 0.4.0, and the scrub"),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }
