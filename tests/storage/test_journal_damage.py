@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections import Counter
 
 import pytest
 
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.log.journal import BLOCK_BYTES, check_unused, recover
+from kvstore.storage.log.journal import BLOCK_BYTES, FAR_MARK_RECORDS, check_unused, recover
 from kvstore.storage.log.memory_journal import MemoryFiles
 from tests.storage.test_journal import STAMP, new_journal, sound, write
 
@@ -96,6 +97,21 @@ def test_no_fault_in_one_block_goes_unnoticed(seed: int) -> None:
                 files.segments[segment][at : at + BLOCK_BYTES] = intact[segment][at : at + BLOCK_BYTES]
     assert outcomes["intact"]
     assert bool(outcomes["lost"]) or not expected
+
+
+@pytest.mark.parametrize("blocks", [8, 64])
+def test_a_wiped_end_hides_only_a_few_records(blocks: int) -> None:
+    files = MemoryFiles()
+    journal = new_journal(files, blocks=blocks)
+    for number in range(1, 30):
+        journal.append([write(number, size=50, count=1)])
+        intact = files.segments[-1]
+        for at in range(BLOCK_BYTES, len(intact), BLOCK_BYTES):
+            files.segments[-1] = intact[:at] + bytes(len(intact) - at)
+            with contextlib.suppress(DirectoryLost):
+                assert number - len(recover(files, stamp=STAMP, epoch=1, stored=0)) < FAR_MARK_RECORDS
+        files.segments[-1] = intact
+        assert len(recover(files, stamp=STAMP, epoch=1, stored=0)) == number
 
 
 def test_damaged_header_of_an_unused_segment_loses_nothing_and_is_written_again() -> None:

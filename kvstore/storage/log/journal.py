@@ -8,6 +8,7 @@ that holds a durable record:
 
     first block b"KVJS" | crc | file size (8) | segment count (4) | directory id (32) | segment number + 1 (4)
                 crc covers all but the last field, which is 0 in files of releases before 0.5
+                a recent mark follows at byte 64, from 0.5 on
     record      b"KVJR" | crc | epoch (8) | number (8) | size of heads (4) | size of entries (4) | heads | entries
                 heads: MessagePack [WriteHead]. crc covers the directory id and all but the entries (own CRCs)
     mark        b"KVJM" | crc | epoch (8) | number (8): all records up to this number were durable
@@ -18,6 +19,8 @@ Invariant: records are numbered consecutively, and each is written only after it
 Invariant: an invalid record is corruption if a later record or a mark proves that it was durable. Corrupt entries are
            passed on, to be caught by their own checksums. Other corruption raises DirectoryLost, since it may affect
            votes. See Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, 3.3.2.
+Invariant: damage that wipes out the last records together with their mark hides fewer than FAR_MARK_RECORDS of them,
+           if the first block has reached the disk. Writing that block with every record would slow each sync.
 Invariant: recovery trusts no block's position. A misdirected block may repeat a record or hide one, but never hides
            the blocks after it. A damaged first block loses nothing if the second shows that the file is the right one.
 Invariant: a segment is reused only after LMDB holds all its records, so leftovers are never newer than LMDB. Each start
@@ -50,6 +53,8 @@ BLOCK_BYTES = 4 * KIB
 SEGMENT_BYTES = 16 * MIB
 STAMP_BYTES = 32
 FORMATTED_BYTES_MIN = 256 * KIB
+FAR_MARK_RECORDS = 4  # between two marks in a segment's first block
+_FAR_MARK_AT = 64
 _GROWTH_BYTES_MAX = 1 * MIB  # limits the preallocation that one append waits for
 
 _TAG = struct.Struct("<4sI")
@@ -149,6 +154,8 @@ class Journal:
         self._number = self._last[self._segment] = number
         self._offset += len(record)
         self._files.write(self._segment, self._offset, mark)  # not synced; the next record overwrites it
+        if not number % FAR_MARK_RECORDS:
+            self._files.write(self._segment, 0, self._first_block(self._segment))
         return len(record)
 
     def _mark(self, epoch: int, number: int) -> bytes:
@@ -216,7 +223,8 @@ class Journal:
     def _first_block(self, segment: int) -> bytes:
         body = _SEGMENT.pack(_SEGMENT_TAG, 0, self._sizes[segment], len(self._sizes), self._stamp)[_TAG.size :]
         block = _TAG.pack(_SEGMENT_TAG, crc32(body, self._seed)) + body + _SEGMENT_NUMBER.pack(segment + 1)
-        return block + bytes(BLOCK_BYTES - len(block))
+        mark = self._mark(self._epoch, self._number) if self._number else bytes(BLOCK_BYTES)
+        return (block.ljust(_FAR_MARK_AT, b"\0") + mark)[:BLOCK_BYTES]
 
 
 def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> list[Found]:
@@ -326,6 +334,9 @@ def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[
 
     Raises DirectoryLost at a later epoch, which is written only after LMDB has recorded it.
     """
+    tag, of, number = _block_at(content, _FAR_MARK_AT, seed) or (b"", 0, 0)
+    if tag == _MARK_TAG and of == epoch and number > stored:
+        yield number, None
     offset = BLOCK_BYTES
     while offset < len(content):
         tag, of, number = _block_at(content, offset, seed) or (b"", 0, 0)
