@@ -1,6 +1,10 @@
 """What `kvctl top`, `doctor` and `explain` derive from the event feed."""
 
-from kvstore.cli.diagnosis.observed import Trouble
+import pytest
+
+from kvstore.cli.diagnosis.observed import Trouble, look
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import Rest
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.test_doctor import observe
 
@@ -15,3 +19,13 @@ def test_without_a_majority_no_shard_has_a_leader_or_load() -> None:
     assert {(shard.leader, shard.load) for shard in observed.shards} == {(None, 0)}
     assert {shard.trouble for shard in observed.shards} == {Trouble.NO_QUORUM, Trouble.LEADERLESS}
     assert [node.leaders for node in observed.nodes.values()] == [0, 0, 0]
+
+
+async def test_a_feed_that_keeps_ending_before_its_first_status_fails(monkeypatch) -> None:
+    async def hello_only(session, endpoint):
+        yield "unknown", {}
+
+    monkeypatch.setattr("kvstore.cli.diagnosis.observed._events", hello_only)
+    monkeypatch.setattr("kvstore.cli.diagnosis.observed.AGAIN_SECONDS", 0)
+    with pytest.raises(CommandFailed, match="answered, but sent no status"):
+        await look(Rest(("http://127.0.0.1:1",), timeout=1))

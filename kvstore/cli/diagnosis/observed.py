@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
+from itertools import count
 from typing import Any
 
 import aiohttp
@@ -19,6 +20,7 @@ from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, is_unavailable
 
 SILENT_SECONDS = 5.0  # status updates arrive every second
+ATTEMPTS_MAX = 3  # rounds over the endpoints for a single status
 AGAIN_SECONDS = 1.0
 EVENTS_MAX = 200
 SERIES_MAX = 300  # seconds of history, as on the node
@@ -219,7 +221,7 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
     async with rest.session(timeout=timeout) as session:
         reached = False
         series: list[Mapping[str, Any]] = []  # kept across reconnections
-        while True:
+        for attempt in count(1):
             errors: list[BaseException] = []
             refusal: CommandFailed | None = None
             for endpoint in rest.endpoints:
@@ -242,6 +244,12 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
                     yield observed
             if not reached:
                 raise refusal or rest.unreachable(errors)
+            if not again and attempt >= ATTEMPTS_MAX:
+                raise CommandFailed(
+                    "UNAVAILABLE",
+                    f"{', '.join(rest.endpoints)} answered, but sent no status",
+                    hint="Look for errors in the nodes' logs, or pass another node with --endpoints",
+                )
             await asyncio.sleep(AGAIN_SECONDS)
 
 
