@@ -44,7 +44,6 @@ class Repairs:
         self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
         self._allowed: dict[int, tuple[Replica, int]] = {}  # by group: may be rebuilt, until that time
         self._hand_overs: dict[int, tuple[int, int]] = {}  # by damaged group: the attempts, and the time of the next
-        self._is_following = False  # some finding is not repaired yet
         # Set by the scrub:
         self.files_suspect = False
         self.on_damage: Callable[[], None] = lambda: None
@@ -80,7 +79,6 @@ class Repairs:
     def on_start(self) -> None:
         """Resume the repairs that a restart interrupted. Call after the replicas are loaded."""
         for finding in self._environment.disk_health.unrepaired():
-            self._is_following = True
             replica = self._core.replicas.get(finding.shard)
             if replica is not None and replica.state is not None and finding.repair != Repair.REBUILDING:
                 self._damaged[finding.shard] = replica.state
@@ -99,7 +97,6 @@ class Repairs:
         return self._add(replica.group, error)
 
     def _add(self, group: int, error: DamagedRecord) -> bool:
-        self._is_following = True
         is_new = self._environment.disk_health.add(error.file or STATE_FILE, group, str(error), Repair.WAITING)
         if is_new:
             logger.error("group %d: %s is damaged: %s", group, error.file or STATE_FILE, error)
@@ -128,7 +125,7 @@ class Repairs:
                 self._hand_overs.pop(replica.group, None)  # a long pause was acceptable only while it served
         if self._damaged or self._bad_entries:
             self._advance(now_ms)
-        if self._is_following:
+        if self._environment.disk_health.unrepaired():
             self._follow()
 
     def _take(self, group: int, error: DamagedRecord) -> None:
@@ -196,7 +193,6 @@ class Repairs:
                 log("group %d: damage in %s: %s", finding.shard, finding.file, repair_text(repair))
                 health.advance(finding, repair)
         if not health.unrepaired():
-            self._is_following = False
             self.on_repaired()
 
     def _repair_of(self, finding: Finding) -> Repair:

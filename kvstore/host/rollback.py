@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import msgspec
 
+from kvstore.base.damage import LOG_FILE, Repair
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.storage.protocol import LogWrite
@@ -59,7 +61,8 @@ class RollbackGuard:
             evidence,
             len(groups),
         )
-        self._suspend(sorted(groups))
+        report = partial(self._environment.disk_health.add, LOG_FILE, replica.group, str(evidence), Repair.REBUILDING)
+        self._suspend(sorted(groups), report)
 
     def mark_for_new(self, conf: ConfState) -> int:
         """`damaged_at` for a replica of which the directory has no record. `conf` is empty if unknown."""
@@ -91,7 +94,7 @@ class RollbackGuard:
             replica = self._replicas.get(group)
         return replica is None or not _needs_every_vote(replica.raw.conf_state)
 
-    def _suspend(self, groups: list[int]) -> None:
+    def _suspend(self, groups: list[int], then: Callable[[], object]) -> None:
         store = self._environment.log_store
         identities = store.groups()
         running = [self._replicas[group] for group in groups if group in self._replicas]
@@ -104,6 +107,7 @@ class RollbackGuard:
         def durable() -> None:
             for replica in suspended:
                 replica.healing.start(replica.raw)
+            then()
 
         marked = {group: msgspec.structs.replace(identities[group], damaged_at=ROLLED_BACK) for group in groups}
         store.submit([LogWrite(group=group, identity=identity) for group, identity in marked.items()], durable)

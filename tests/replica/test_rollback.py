@@ -56,6 +56,7 @@ async def assert_recovers(world: World, node: SimNode, *, version: int = 1) -> N
     check_ranges(world)
     assert not barred(node)
     assert not any(identity.damaged_at for identity in node.log.groups().values())
+    assert not node.environment.disk_health.unrepaired()
     await lead_all(world, node)
     answer = await node.get(b"k", version=version)
     assert isinstance(answer, Results)
@@ -81,6 +82,18 @@ async def test_it_does_not_elect_a_lagging_replica_after_a_restart() -> None:
         assert not world.leaders()
         await leader.boot()
         await assert_recovers(world, node)
+
+
+@simulated
+async def test_it_remains_as_a_finding() -> None:
+    async with World() as world:
+        leader, node, _ = world.founders
+        await lead_all(world, leader)
+        old = await copy_disk(node)
+        await write(leader)
+        await restart(node, old)
+        await assert_recovers(world, node)
+        assert [(one.shard, one.repair) for one in node.environment.disk_health.findings] == [(SHARD, "rebuilt")]
 
 
 @simulated
