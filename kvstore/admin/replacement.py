@@ -122,7 +122,8 @@ class ReplacementAdmin:
             if node in shard.voters and len(shard.voters) <= 2:
                 count = "its only replica" if len(shard.voters) == 1 else "one of its two replicas"
                 growing = bool(shard.learners) and shard.leader not in (None, node)
-                return Verdict(obstacle=f"shard {shard.id} has {count} on {name}", final=not growing)
+                way_out = self._way_out(shard.keyspace) if len(shard.voters) == 1 and not growing else ""
+                return Verdict(obstacle=f"shard {shard.id} has {count} on {name}{way_out}", final=not growing)
         if (keyspace := self._unreported_keyspace()) is not None:
             return Verdict(obstacle=f"a shard of keyspace {keyspace} has no leader, and may depend on {name}")
         by_leader: dict[str, list[int]] = {}
@@ -134,6 +135,15 @@ class ReplacementAdmin:
         if lacking := [shard for answer in answers for shard in answer]:
             return Verdict(obstacle=f"shard {min(lacking)} has no working majority without {name}")
         return Verdict(accepted=True)
+
+    def _way_out(self, keyspace: int) -> str:
+        if keyspace in (SYSTEM_KEYSPACE, DEFAULT_KEYSPACE):  # they cannot be deleted
+            return ""
+        name = self._router.keyspaces.name(keyspace)
+        return (
+            f" (to give up the whole keyspace, run `kvctl keyspaces delete {name}`, start this node, and run "
+            f"`kvctl restore BACKUP --only {name}`)"
+        )
 
     def _unreported_keyspace(self) -> str | None:
         state = self._node.led(META_SHARD).state

@@ -21,12 +21,13 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.config import NodeConfig
-from kvstore.base.damage import DiskHealth, Repair
+from kvstore.base.damage import NO_SHARD, DiskHealth, Repair
 from kvstore.base.errors import DamagedRecord, KVError, StartRefused
 from kvstore.base.ids import META_SHARD, random_id
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.replacement import Former, Membership, ReplacementApi, request_replacement
 from kvstore.node.components import MemberStore
+from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lost_copies import COPIES_MAX
 from kvstore.transport.quiet_log import QuietLog
@@ -87,8 +88,8 @@ def _refusal(lost: DirectoryLost, config: NodeConfig, obstacle: str) -> str:
     damage = str(lost) if str(damaged) in str(lost) else f"{damaged}: {lost}"
     return (
         f"{damage}. This node does not replace itself, because {obstacle}. Its files stay in place. If they held the "
-        "last copy, restore a backup into a new cluster (`kvctl restore`); if a shard has lost its majority, run "
-        "`kvctl recover` on the other nodes. To give up this node's data, move "
+        "cluster's last copy, restore a backup into a new cluster (`kvctl restore`); if a shard has other replicas but "
+        "has lost its majority, run `kvctl recover` on the other nodes. To give up this node's data, move "
         f"{config.data} away and start with an empty directory; in a cluster, run `kvctl node remove {config.name}` "
         "first and start with --join"
     )
@@ -134,15 +135,19 @@ class ReplacementUpkeep:
         others = {one.record.address for one in registered if one.record.node != own.node} if registered else stored
         ranked = sorted(live | others, key=lambda address: (address not in live, address not in stored, address))
         self._own = msgspec.structs.replace(own, peers=tuple(sorted(ranked[:PEERS_MAX])))
-        if self._own != own or (verify and not self._is_stored()):
+        if self._own != own:
             self._store.save(self._own)
+        elif verify:
+            self._verify_stored()
 
-    def _is_stored(self) -> bool:
+    def _verify_stored(self) -> None:
         try:
-            return self._store.load() == self._own
+            if self._store.load() != self._own:
+                self._store.save(self._own)
         except DamagedRecord as error:
             self._warn("damage", f"{error}; writing it again")
-            return False
+            self._store.save(self._own)
+            self._health.add(MEMBER, NO_SHARD, str(error), Repair.REWRITTEN)
 
     async def _is_restored(self) -> bool:
         call = calls.replicas_restored(cluster=self._own.cluster)

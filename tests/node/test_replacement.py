@@ -276,10 +276,28 @@ async def test_node_that_a_shard_needs_is_not_replaced(factor: int, reason: str)
             await refusal(cluster, name, "a shard of keyspace default has no leader")
 
 
-async def knows_shard(node: Node, voter_count: int) -> bool:
+@pytest.mark.slow
+async def test_deleting_the_keyspace_of_an_only_replica_lets_its_node_replace_itself() -> None:
+    async with LocalCluster(nodes=3, **QUICK) as cluster:
+        await replicated(cluster)
+        await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})
+        await cluster.nodes["n1"].admin.keyspaces.create("cache", 1)
+        await until(lambda: any(3 in node.host.core.replicas for node in cluster.nodes.values()))
+        name = next(name for name, node in cluster.nodes.items() if 3 in node.host.core.replicas)
+        other = next(node for one, node in cluster.nodes.items() if one != name)
+        await other.admin.transfer(META_SHARD, other.name)
+        await cluster.until(lambda: knows_shard(other, 1, shard=3))
+        await lose(cluster, name)
+        await refusal(cluster, name, "run `kvctl keyspaces delete cache`")
+        await other.admin.keyspaces.delete("cache")
+        await cluster.start(name)
+        assert cluster.nodes[name].host.environment.disk_health.findings
+
+
+async def knows_shard(node: Node, voter_count: int, shard: int = 2) -> bool:
     driver = node.admin.placement.placement_service._driver
-    shard = driver.view.shards.get(2) if driver is not None and driver.ready else None
-    return shard is not None and len(shard.voters) == voter_count
+    seen = driver.view.shards.get(shard) if driver is not None and driver.ready else None
+    return seen is not None and len(seen.voters) == voter_count
 
 
 @pytest.mark.slow
