@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Protocol
 from aiohttp import web
 
 from kvstore.admin.node_admin import NodeAdmin
+from kvstore.base.damage import DiskHealth
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.meta.replacement import Membership
@@ -39,6 +40,7 @@ class NodeStores:
     was_checked: bool = False  # see `DataDirectory`
     rewrites: Sequence[Rewrite] = ()
     format_damage: str = ""  # what was wrong with FORMAT, which has been written again
+    restore_deleted: Callable[[DiskHealth], Coroutine[object, object, None]] | None = None
 
 
 class MemberStore(Protocol):

@@ -37,6 +37,7 @@ from kvstore.base.tasks import Tasks
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
+from kvstore.host.deleted_files import restore_deleted_files
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
 from kvstore.host.scrub import Scrubber
@@ -371,6 +372,8 @@ class Node:
             defragmenter = stores.make_defragmenter(self.host)
             self.admin.defrag.attach(defragmenter)
             self._spawn(defragmenter.run(), "defrag")
+        if stores.restore_deleted is not None:
+            self._spawn(stores.restore_deleted(environment.disk_health), "deleted-files")
 
     # -- I/O components, which the simulation replaces
 
@@ -410,6 +413,7 @@ class Node:
             directory.was_checked,
             directory.rewrites,
             directory.format_damage,
+            partial(restore_deleted_files, data=directory.path, log=log, state=state),
         )
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:

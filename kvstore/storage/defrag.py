@@ -15,7 +15,7 @@ import asyncio
 import os
 import stat
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import lmdb
@@ -30,7 +30,7 @@ from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_envi
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.syscalls import sync_file, sync_path
-from kvstore.system.private_files import create_private
+from kvstore.system.private_files import FILE_MODE, create_private
 
 HEADROOM_BYTES = 2 * JOURNAL_BYTES_MAX
 """Free space that the copy leaves for the journal and the other store."""
@@ -65,12 +65,15 @@ class DefragJob:
             return
         path = self._folder / DATA_FILE
         try:
-            # Freeing a large file is slow. Holding it open makes that happen here instead of on the loop.
-            with path.open("rb") as old:
-                before = os.fstat(old.fileno())
-                self._copy(env, stat.S_IMODE(before.st_mode))
+            with ExitStack() as held:
+                try:  # Freeing a large file is slow. Holding it open makes that happen here instead of on the loop.
+                    before = os.fstat(held.enter_context(path.open("rb")).fileno())
+                    mode, size = stat.S_IMODE(before.st_mode), before.st_size
+                except FileNotFoundError:  # the copy takes the place of a deleted file
+                    mode, size = FILE_MODE, 0
+                self._copy(env, mode)
                 switch()
-                self._released_bytes = max(0, before.st_size - path.stat().st_size)
+                self._released_bytes = max(0, size - path.stat().st_size) if size else 0
         except KVError as error:
             self._error = error
         except (OSError, lmdb.Error) as error:

@@ -127,7 +127,10 @@ def sizes(environment: lmdb.Environment, folder: Path) -> dict[str, int]:
     """file_bytes, used_bytes (up to the last page ever used), free_bytes (left in the map), reclaimable_bytes."""
     info = environment.info()
     used = (int(info["last_pgno"]) + 1) * int(environment.stat()["psize"])
-    file_bytes = os.stat(folder / DATA_FILE).st_size
+    try:
+        file_bytes = os.stat(folder / DATA_FILE).st_size
+    except FileNotFoundError:  # see host/deleted_files
+        file_bytes = used
     return {
         "file_bytes": file_bytes,
         "used_bytes": used,

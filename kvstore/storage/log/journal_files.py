@@ -6,13 +6,16 @@ Invariant: a write completes or raises. After `sync`, the file's content, name a
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.base.limits import KIB
-from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_path
+from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_file, sync_path
 from kvstore.system.private_files import FILE_MODE
 
 _PREFIX = "journal-"
+_COPY = "restored-segment"
+_COPY_BYTES = 1_024 * KIB
 _PAGE_BYTES = 4 * KIB
 _PREFETCH_BYTES = 128 * KIB  # Linux's default readahead limit
 
@@ -68,6 +71,23 @@ class FolderFiles:
 
     def sync(self, segment: int) -> None:
         sync_data(self._descriptors[segment])
+
+    def deleted(self) -> list[int]:
+        """The open segments that have lost their names."""
+        return [segment for segment in range(len(self._descriptors)) if not self._path(segment).exists()]
+
+    def restore(self, segments: Sequence[int]) -> None:
+        """Continue on copies of these open segments, under their names. A crash leaves each one whole or missing."""
+        for segment in segments:
+            descriptor, copy = self._descriptors[segment], self._folder / _COPY
+            with open(os.open(copy, os.O_RDWR | os.O_CREAT | os.O_TRUNC, FILE_MODE), "r+b") as file:
+                while data := os.pread(descriptor, _COPY_BYTES, file.tell()):
+                    file.write(data)
+                file.flush()
+                sync_file(file.fileno())
+                copy.replace(self._path(segment))
+                os.dup2(file.fileno(), descriptor, inheritable=False)
+        sync_path(self._folder)
 
     def close(self) -> None:
         while self._descriptors:

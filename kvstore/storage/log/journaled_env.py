@@ -55,6 +55,7 @@ class _Submission(msgspec.Struct, gc=False, eq=False):
     submitted_at: float  # the loop's time
     record: int = 0
     journal_bytes: int = 0  # size of the whole record; set only on its first submission
+    before: Callable[[], None] | None = None  # runs on the journal thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +207,12 @@ class JournaledEnv:
         if not self._storing:
             self._store_if_due()
 
+    async def between_records(self, action: Callable[[], None]) -> None:
+        """Run `action` on the journal thread. Its OSError is a failed write."""
+        finished = asyncio.Event()
+        self._submit(_Submission((), 0, self._loop.time(), before=action), finished.set)
+        await finished.wait()
+
     def store_now(self) -> None:
         """Move the journal's content to LMDB without waiting for more, so that compacted entries are deleted."""
         if self._unstored and not self._storing:
@@ -329,13 +336,15 @@ class JournaledEnv:
     def _append(self, batch: Sequence[_Submission]) -> None:
         """On the journal thread: make the batch durable."""
         writes: list[GroupWrite] = []
-        for submission in batch:
-            writes += submission.writes
-        if writes:
-            try:
+        try:
+            for submission in batch:
+                writes += submission.writes
+                if submission.before is not None:
+                    submission.before()
+            if writes:
                 batch[0].journal_bytes = self._journal.append(writes)
-            except OSError as error:
-                raise write_failure(self._where, error) from error
+        except OSError as error:
+            raise write_failure(self._where, error) from error
         for submission in batch:
             submission.record = self._journal.number
 

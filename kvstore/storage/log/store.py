@@ -15,6 +15,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -314,9 +315,11 @@ class LmdbLogStore(EnvLogStore):
     ) -> None:
         """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
         self._path = Path(path)
+        env = open_environment(self._path, map_bytes=map_bytes)
+        self._segments = FolderFiles(self._path)
         super().__init__(
-            open_environment(self._path, map_bytes=map_bytes),
-            FolderFiles(self._path),
+            env,
+            self._segments,
             self._path,
             loop=loop,
             on_fatal=on_fatal,
@@ -355,6 +358,12 @@ class LmdbLogStore(EnvLogStore):
     def sizes(self) -> Mapping[str, int]:
         found = sizes(self._env, self._path)
         return found | {"file_bytes": found["file_bytes"] + self.journaled.journal_file_bytes}
+
+    async def restore_journal(self) -> list[int]:
+        """Write the deleted segments again, and return their numbers. A failure is fatal."""
+        if deleted := self._segments.deleted():
+            await self.journaled.between_records(partial(self._segments.restore, deleted))
+        return deleted
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the LMDB file without its free pages and compacted entries; see `DefragJob.result`."""
