@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,9 +11,9 @@ from typing import Protocol
 from aiohttp import web
 
 from kvstore.admin.node_admin import NodeAdmin
-from kvstore.base.damage import DiskHealth
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
+from kvstore.host.file_watch import FileWatch
 from kvstore.meta.replacement import Membership
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
@@ -40,7 +40,7 @@ class NodeStores:
     was_checked: bool = False  # see `DataDirectory`
     rewrites: Sequence[Rewrite] = ()
     format_damage: str = ""  # what was wrong with FORMAT, which has been written again
-    restore_deleted: Callable[[DiskHealth], Coroutine[object, object, None]] | None = None
+    file_watch: FileWatch | None = None
 
 
 class MemberStore(Protocol):

@@ -37,8 +37,8 @@ from kvstore.base.tasks import Tasks
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
-from kvstore.host.deleted_files import restore_deleted_files
 from kvstore.host.driver import HostDriver
+from kvstore.host.file_watch import FileWatch
 from kvstore.host.gauges import add_host_gauges
 from kvstore.host.scrub import Scrubber
 from kvstore.meta.policy_cache import PolicyCache
@@ -372,8 +372,8 @@ class Node:
             defragmenter = stores.make_defragmenter(self.host)
             self.admin.defrag.attach(defragmenter)
             self._spawn(defragmenter.run(), "defrag")
-        if stores.restore_deleted is not None:
-            self._spawn(stores.restore_deleted(environment.disk_health), "deleted-files")
+        if stores.file_watch is not None:
+            self._spawn(stores.file_watch.run(environment.disk_health), "file-watch")
 
     # -- I/O components, which the simulation replaces
 
@@ -398,6 +398,8 @@ class Node:
                 directory, loop=loop, on_fatal=self.on_fatal, map_bytes=self.config.map_bytes
             )
             self.exits.callback(state.close)
+            file_watch = FileWatch(directory, log, state)
+            self.exits.callback(file_watch.mark_lost_folders)
         except (OSError, StorageFault) as error:
             raise StartRefused(f"can't use the directory {directory.path}: {error}") from error
         return NodeStores(
@@ -413,7 +415,7 @@ class Node:
             directory.was_checked,
             directory.rewrites,
             directory.format_damage,
-            partial(restore_deleted_files, data=directory.path, log=log, state=state),
+            file_watch,
         )
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:

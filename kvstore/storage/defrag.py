@@ -25,6 +25,7 @@ from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.file_check import damaged_records
+from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inventory.blocks import Layout
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
@@ -42,13 +43,14 @@ class CopyDamaged(Unavailable):
 
 
 class DefragJob:
-    """One rewrite of the file in `folder`.
+    """One rewrite of a file.
 
     `only_if_wasteful`: skip the file unless the space gained is at least WASTE_BYTES_MIN and the size of the copy.
     """
 
-    def __init__(self, folder: Path, layout: Layout, *, only_if_wasteful: bool) -> None:
-        self._folder = folder
+    def __init__(self, file: HeldPath, layout: Layout, *, only_if_wasteful: bool) -> None:
+        self._file = file
+        self._folder = file.path.parent
         self._layout = layout
         self._only_if_wasteful = only_if_wasteful
         self._copied_id = -1
@@ -114,6 +116,7 @@ class DefragJob:
             # another process, such as mdb_stat, had the file open.
             (self._folder / LOCK_FILE).unlink(missing_ok=True)
             os.replace(self._folder / COPY_FILE, self._folder / DATA_FILE)
+            self._file.renew()
             sync_path(self._folder)
             return open_environment(self._folder, map_bytes=map_bytes)
         except (OSError, StartRefused) as error:

@@ -66,6 +66,7 @@ LOG = "log"
 STATE = "state"
 MEMBER = "MEMBER"
 HEALTH = "HEALTH"
+STALE = "STALE"  # in LOG or STATE
 LOST_PREFIX = "lost-"
 OWN_FILES = (FORMAT, FORMAT_COPY, LOG, STATE, "policy", "policy.copy", HEALTH, SUSPECT)
 """What belongs to one node id, and moves as a whole. FORMAT is first, so that a part is never taken for the whole."""
@@ -131,6 +132,12 @@ class DataDirectory:
             folder, file = self.path / part, f"{part}/{DATA_FILE}"
             if not (folder / DATA_FILE).exists():
                 raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}", file=file)
+            if (folder / STALE).exists():
+                raise DirectoryLost(
+                    f"{folder} was swapped in while the node was running, and may lack acknowledged writes; put the "
+                    f"original back, or delete {folder / STALE} to accept the loss on a single node",
+                    file=file,
+                )
             rewrite = None
             if self.was_checked:
                 logger.warning("checking every page of %s", folder / DATA_FILE)
@@ -140,6 +147,14 @@ class DataDirectory:
                 self.rewrites.append(rewrite)
         if self.was_checked:
             marker.clear()
+
+    def mark_stale(self, folder: Path) -> None:
+        """Keep the next start from using a folder that has taken the place of an open one. Never touches another
+        node's directory."""
+        with contextlib.suppress(OSError, StartRefused):
+            if read_format(self.path, newest=FORMAT_VERSION).stamp == self.stamp:
+                (folder / STALE).touch(FILE_MODE)
+                sync_path(folder)
 
     @property
     def is_shared(self) -> bool:

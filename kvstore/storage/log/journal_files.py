@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.base.limits import KIB
+from kvstore.storage.held_path import HeldPath
 from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_file, sync_path
 from kvstore.system.private_files import FILE_MODE
 
@@ -27,6 +28,7 @@ class FolderFiles:
         """Raises OSError."""
         self._folder = folder
         self._descriptors: list[int] = []
+        self._held: list[HeldPath] = []
         while self._path(len(self._descriptors)).exists():
             self._open(os.O_RDWR)
 
@@ -36,6 +38,7 @@ class FolderFiles:
     def _open(self, flags: int) -> None:
         path = self._path(len(self._descriptors))
         self._descriptors.append(os.open(path, flags | os.O_CLOEXEC, FILE_MODE))
+        self._held.append(HeldPath(path))
 
     def sizes(self) -> list[int]:
         return [os.fstat(descriptor).st_size for descriptor in self._descriptors]
@@ -72,9 +75,9 @@ class FolderFiles:
     def sync(self, segment: int) -> None:
         sync_data(self._descriptors[segment])
 
-    def deleted(self) -> list[int]:
-        """The open segments that have lost their names."""
-        return [segment for segment in range(len(self._descriptors)) if not self._path(segment).exists()]
+    def lost(self) -> list[int]:
+        """The open segments that were deleted or replaced."""
+        return [segment for segment, path in enumerate(self._held) if path.is_lost()]
 
     def restore(self, segments: Sequence[int]) -> None:
         """Continue on copies of these open segments, under their names. A crash leaves each one whole or missing."""
@@ -87,6 +90,7 @@ class FolderFiles:
                 sync_file(file.fileno())
                 copy.replace(self._path(segment))
                 os.dup2(file.fileno(), descriptor, inheritable=False)
+            self._held[segment].renew()
         sync_path(self._folder)
 
     def close(self) -> None:

@@ -31,12 +31,14 @@ from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import LOG, DataDirectory
 from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inspection import Inspections
 from kvstore.storage.inventory.audit import compare
 from kvstore.storage.inventory.blocks import END, LOG_LAYOUT
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment, sizes, write_failure
+from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.log.journal_files import FolderFiles
@@ -330,6 +332,7 @@ class LmdbLogStore(EnvLogStore):
             store_bytes=store_bytes,
             shared=shared,
         )
+        self.file = HeldPath(self._path / DATA_FILE)
         self._directory: DataDirectory | None = None
 
     @classmethod
@@ -360,13 +363,13 @@ class LmdbLogStore(EnvLogStore):
         return found | {"file_bytes": found["file_bytes"] + self.journaled.journal_file_bytes}
 
     async def restore_journal(self) -> list[int]:
-        """Write the deleted segments again, and return their numbers. A failure is fatal."""
-        if deleted := self._segments.deleted():
-            await self.journaled.between_records(partial(self._segments.restore, deleted))
-        return deleted
+        """Write the deleted or replaced segments again, and return their numbers. A failure is fatal."""
+        if lost := self._segments.lost():
+            await self.journaled.between_records(partial(self._segments.restore, lost))
+        return lost
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the LMDB file without its free pages and compacted entries; see `DefragJob.result`."""
-        job = DefragJob(self._path, LOG_LAYOUT, only_if_wasteful=only_if_wasteful)
+        job = DefragJob(self.file, LOG_LAYOUT, only_if_wasteful=only_if_wasteful)
         await self.journaled.queue_defrag(job)
         return await job.result()

@@ -28,12 +28,14 @@ from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
+from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inspection import Inspections
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import open_inventory
 from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, session_end, session_prefix, shard_of
 from kvstore.storage.lmdb_env import commit_failure, grow_map, load_failure, open_environment, sizes
+from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.pace import FreePacer, Pace, Pacer
 from kvstore.storage.planes import HISTORY, HISTORY_END, without_plane
 from kvstore.storage.protocol import (
@@ -607,6 +609,7 @@ class LmdbStateStore(EnvStateStore):
             settled_at_once=settled_at_once,
             shared=shared,
         )
+        self.file = HeldPath(self._path / DATA_FILE)
         self._directory: DataDirectory | None = None
 
     @classmethod
@@ -628,7 +631,7 @@ class LmdbStateStore(EnvStateStore):
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the file without its free pages; see `DefragJob.result`."""
-        job = DefragJob(self._path, STATE_LAYOUT, only_if_wasteful=only_if_wasteful)
+        job = DefragJob(self.file, STATE_LAYOUT, only_if_wasteful=only_if_wasteful)
         self._submit(job, nobody_waits, job.finish)
         return await job.result()
 
