@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 
-from kvstore.base.damage import NO_SHARD, STATE_FILE, Finding, Repair
+from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Finding, Repair
 from kvstore.base.damage_text import repair_text
 from kvstore.base.errors import DamagedRecord
 from kvstore.host.core import HostCore
@@ -44,12 +44,14 @@ class Repairs:
         self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
         self._allowed: dict[int, tuple[Replica, int]] = {}  # by group: may be rebuilt, until that time
         self._hand_overs: dict[int, tuple[int, int]] = {}  # by damaged group: the attempts, and the time of the next
+        self._is_following = False  # some finding is not repaired yet
         # Set by the scrub:
         self.files_suspect = False
         self.on_damage: Callable[[], None] = lambda: None
         self.on_repaired: Callable[[], None] = lambda: None
         # Set by admin/consistency/rebuilds, which replies with `on_allowed`:
         self.ask_leader: Callable[[Replica], None] = self.on_allowed
+        core.rollback.on_suspended = self._report_lost_entries
 
     @property
     def _may_write(self) -> bool:
@@ -79,6 +81,7 @@ class Repairs:
     def on_start(self) -> None:
         """Resume the repairs that a restart interrupted. Call after the replicas are loaded."""
         for finding in self._environment.disk_health.unrepaired():
+            self._is_following = True
             replica = self._core.replicas.get(finding.shard)
             if replica is not None and replica.state is not None and finding.repair != Repair.REBUILDING:
                 self._damaged[finding.shard] = replica.state
@@ -96,7 +99,12 @@ class Repairs:
         self._bad_entries[replica.group] = max(index, self._bad_entries.get(replica.group, 0))
         return self._add(replica.group, error)
 
+    def _report_lost_entries(self, group: int, evidence: str) -> None:
+        self._is_following = True
+        self._environment.disk_health.add(LOG_FILE, group, evidence, Repair.REBUILDING)
+
     def _add(self, group: int, error: DamagedRecord) -> bool:
+        self._is_following = True
         is_new = self._environment.disk_health.add(error.file or STATE_FILE, group, str(error), Repair.WAITING)
         if is_new:
             logger.error("group %d: %s is damaged: %s", group, error.file or STATE_FILE, error)
@@ -125,7 +133,7 @@ class Repairs:
                 self._hand_overs.pop(replica.group, None)  # a long pause was acceptable only while it served
         if self._damaged or self._bad_entries:
             self._advance(now_ms)
-        if self._environment.disk_health.unrepaired():
+        if self._is_following:
             self._follow()
 
     def _take(self, group: int, error: DamagedRecord) -> None:
@@ -193,6 +201,7 @@ class Repairs:
                 log("group %d: damage in %s: %s", finding.shard, finding.file, repair_text(repair))
                 health.advance(finding, repair)
         if not health.unrepaired():
+            self._is_following = False
             self.on_repaired()
 
     def _repair_of(self, finding: Finding) -> Repair:

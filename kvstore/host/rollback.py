@@ -17,7 +17,6 @@ from functools import partial
 
 import msgspec
 
-from kvstore.base.damage import LOG_FILE, Repair
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.storage.protocol import LogWrite
@@ -42,6 +41,7 @@ class RollbackGuard:
         self._mark = mark
         self._detected_at_ms: int | None = None
         self._all_marked = False
+        self.on_suspended: Callable[[int, str], None] = lambda group, evidence: None  # set by host/repair
 
     def on_start(self) -> None:
         """Continue a recovery that a restart interrupted."""
@@ -61,8 +61,7 @@ class RollbackGuard:
             evidence,
             len(groups),
         )
-        report = partial(self._environment.disk_health.add, LOG_FILE, replica.group, str(evidence), Repair.REBUILDING)
-        self._suspend(sorted(groups), report)
+        self._suspend(sorted(groups), partial(self.on_suspended, replica.group, str(evidence)))
 
     def mark_for_new(self, conf: ConfState) -> int:
         """`damaged_at` for a replica of which the directory has no record. `conf` is empty if unknown."""
@@ -94,7 +93,7 @@ class RollbackGuard:
             replica = self._replicas.get(group)
         return replica is None or not _needs_every_vote(replica.raw.conf_state)
 
-    def _suspend(self, groups: list[int], then: Callable[[], object]) -> None:
+    def _suspend(self, groups: list[int], then: Callable[[], None]) -> None:
         store = self._environment.log_store
         identities = store.groups()
         running = [self._replicas[group] for group in groups if group in self._replicas]
