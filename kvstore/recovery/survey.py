@@ -135,6 +135,8 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
             state = LmdbStateStore.open_in(directory, loop=loop, on_fatal=on_fatal)
             stack.callback(state.close)
             identity = log.node_identity()
+        except DirectoryLost as error:
+            raise _lost(error) from None
         except (StartRefused, StorageFault) as error:
             raise NotUsable(str(error)) from None
         if identity is None or not identity.cluster:
@@ -227,7 +229,7 @@ def _survey_replica(node: StoppedNode, group: int, replica_id: int) -> ReplicaSu
         log = node.log.open_group(group, verify_from=image.applied_index)
         described = _describe(group, replica_id, image, log)
     except DirectoryLost as error:
-        raise NotUsable(str(error)) from None
+        raise _lost(error) from None
     except DamagedRecord as error:
         return unusable(why=str(error), corrupt=True)
     try:
@@ -264,3 +266,7 @@ def first_structural_entry(log: GroupLog, applied: int) -> int:
     """Return the index of the first membership change, split or merge step after `applied`, or 0. Raises
     DamagedRecord."""
     return next((entry.index for entry in entries_after(log, applied) if is_structural(entry)), 0)
+
+
+def _lost(error: DirectoryLost) -> NotUsable:
+    return NotUsable(f"{error}; leave this node out of the recovery, and keep its files until the cluster is back")

@@ -239,3 +239,11 @@ async def test_revision_of_a_frozen_shard_rises_in_its_image(tmp_path: Path) -> 
         async with stopped_node(tmp_path) as node:
             await carry_out(node, plan)
             assert second(node).revision == 7 + REVISION_STEP
+
+
+async def test_a_lost_directory_is_to_be_left_out(tmp_path: Path) -> None:
+    DataDirectory.open(tmp_path).close()
+    (tmp_path / "log" / "data.mdb").unlink()
+    with pytest.raises(NotUsable, match="has lost its log; leave this node out"):
+        async with stopped_node(tmp_path):
+            pass
