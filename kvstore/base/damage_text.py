@@ -20,7 +20,7 @@ _REPAIRS: Mapping[str, str] = {
     Repair.REBUILT: "the replica was rebuilt",
     Repair.REMOVED: "the replica was removed from the node",
     Repair.REWRITTEN: "the file was rewritten from its intact records",
-    Repair.CLEARED: "the damaged records are no longer needed",
+    Repair.CLEARED: "the damaged records are no longer needed, or can be read again",
     Repair.REPLACED: "the directory was set aside, and the node joined as a new member",
 }
 

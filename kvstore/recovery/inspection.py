@@ -47,13 +47,13 @@ def _copied(path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
     """The directory to open: a copy if it fits, or else `path`."""
     # Storage needs POSIX; the rest of kvctl must load without it.
     from kvstore.storage.directory import LOG, OWN_FILES, STATE, lock_directory
-    from kvstore.storage.file_check import DAMAGED_FILE, check_file
+    from kvstore.storage.file_check import KEPT_FILES, check_file
 
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, lock_directory(path))
             files = [one for name in OWN_FILES for one in (path / name, *(path / name).glob("*"))]
-            files = [one for one in files if one.is_file() and one.name != DAMAGED_FILE]
+            files = [one for one in files if one.is_file() and one.name not in KEPT_FILES]
             sizes = [one.stat().st_size for one in files]
             needed = sum(sizes) + max(sizes) + SPARE_BYTES  # a file may have to be rewritten
             if shutil.disk_usage(tempfile.gettempdir()).free >= needed:

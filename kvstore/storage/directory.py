@@ -36,7 +36,7 @@ from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.file_check import Rewrite, earlier_rewrite, has_inventory, repair_file
+from kvstore.storage.file_check import Rewrite, earlier_rewrite, has_inventory, repair_file, retry_lost_records
 from kvstore.storage.format_file import (
     FORMAT,
     FORMAT_COPY,
@@ -132,18 +132,23 @@ class DataDirectory:
             folder, file = self.path / part, f"{part}/{DATA_FILE}"
             if not (folder / DATA_FILE).exists():
                 raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}", file=file)
+            if not (folder / DATA_FILE).stat().st_size:
+                raise DirectoryLost(f"{folder / DATA_FILE} is empty: the directory has lost its {part}", file=file)
             if (folder / STALE).exists():
                 raise DirectoryLost(
                     f"{folder} was swapped in while the node was running, and may lack acknowledged writes; put the "
                     f"original back, or delete {folder / STALE} to accept the loss on a single node",
                     file=file,
                 )
-            rewrite = None
-            if self.was_checked:
+            rewrite, earlier = None, earlier_rewrite(folder)
+            retries = part == STATE and earlier is not None and not self.is_shared
+            if self.was_checked or retries:
                 logger.warning("checking every page of %s", folder / DATA_FILE)
-            if self.was_checked or (part == LOG and self.is_shared and not has_inventory(folder)):
+            if self.was_checked or retries or (part == LOG and self.is_shared and not has_inventory(folder)):
                 rewrite = repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, ""))
-            if rewrite := rewrite or earlier_rewrite(folder):
+            if retries:
+                retry_lost_records(folder)
+            if rewrite := rewrite or earlier:
                 self.rewrites.append(rewrite)
         if self.was_checked:
             marker.clear()

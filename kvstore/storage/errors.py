@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+
 from kvstore.base.errors import DamagedRecord, StartRefused
+
+UNREADABLE = (errno.EIO, errno.EBADMSG)
+"""How a read reports a bad sector, or a checksum error of the file system. The node treats both as damage."""
 
 
 class DirectoryLost(StartRefused):

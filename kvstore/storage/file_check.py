@@ -2,7 +2,8 @@
 
 Invariant: LMDB does not open the file before the check has passed or the copy is in place.
 Invariant: the copy is checked and durable before it replaces the file. A failure or a crash leaves the file as it was.
-Invariant: unless the copy lost nothing, the damaged file is kept until its shards have been repaired.
+Invariant: unless the copy lost nothing, the damaged file is kept until its shards have been repaired. So are
+           those of two further rewrites in that time.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.inventory.audit import audit_all, read_listed_to
 from kvstore.storage.inventory.blocks import END, LOG_LAYOUT, STATE_LAYOUT, Layout
-from kvstore.storage.inventory.salvage import salvage
-from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE
+from kvstore.storage.inventory.salvage import refill, salvage
+from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE, readable_metas
 from kvstore.storage.lmdb_pages import BadPage, Leaves, Meta, PageFile, Tree, check_allocation
 from kvstore.storage.syscalls import sync_path
@@ -33,6 +34,7 @@ from kvstore.system.private_files import FILE_MODE
 logger = logging.getLogger(__name__)
 
 DAMAGED_FILE = "data.mdb.damaged"
+KEPT_FILES = (DAMAGED_FILE, f"{DAMAGED_FILE}.2", f"{DAMAGED_FILE}.3")  # from successive rewrites
 PROBLEMS_MAX = 100
 _SPARE_MAP_BYTES = 64 * MIB
 
@@ -109,8 +111,9 @@ def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | Non
     logger.error("%s is damaged: %s; copying its intact records to a new file", path, known)
     try:
         lost, exact = _copy_intact(folder, layout, shared=shared, reason=known)
-        if (lost or not exact) and not (folder / DAMAGED_FILE).exists():
-            os.link(path, folder / DAMAGED_FILE)
+        unused = [name for name in KEPT_FILES if not (folder / name).exists()]
+        if (lost or not exact) and unused:
+            os.link(path, folder / unused[0])
         (folder / LOCK_FILE).unlink(missing_ok=True)  # it holds the old file's transaction id
         os.replace(folder / COPY_FILE, path)
         sync_path(folder)
@@ -118,6 +121,26 @@ def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | Non
         (folder / COPY_FILE).unlink(missing_ok=True)
     logger.warning("%s was rewritten; %d records must come from other replicas", path, lost)
     return Rewrite(layout.file, known, lost)
+
+
+def retry_lost_records(folder: Path) -> None:
+    """Take lost records from the damaged files that were kept, in case the disk can read them again. Call it after
+    `repair_file`, and only for a file that no earlier release may have written to."""
+    for name in KEPT_FILES:
+        if (folder / name).exists():
+            _refill_from(folder / name)
+
+
+def _refill_from(kept: Path) -> None:
+    folder, path = kept.parent, kept.with_name(DATA_FILE)
+    map_bytes = path.stat().st_size + 4 * kept.stat().st_size + _SPARE_MAP_BYTES
+    try:
+        with PageFile(kept) as file, open_environment(folder, map_bytes=map_bytes) as target:
+            for meta in file.newest_first()[:1]:
+                if count := refill(Tree(file, meta), target, layout_of(folder)):
+                    logger.warning("%d records that %s had lost were recovered from %s", count, path, kept)
+    except (lmdb.Error, OSError, FileDamaged) as error:  # the node can run without them
+        logger.warning("can't recover records from %s: %s", kept, error)
 
 
 def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> tuple[int, bool]:
@@ -138,6 +161,8 @@ def _copy_intact(folder: Path, layout: Layout, *, shared: bool, reason: str) -> 
                         return _copy(folder, tree, layout, listed_to), len(metas) == 2 and meta is metas[0]
                 except (FileDamaged, BadPage) as error:
                     logger.warning("can't copy transaction %d: %s", meta.transaction, error)
+        if file.met_bad_sector:
+            reason += "; the disk reported read errors, so check it with `dmesg` and start again if they have passed"
     raise DirectoryLost(f"{path} is damaged beyond repair: {reason}", file=layout.file)
 
 

@@ -16,6 +16,7 @@ from zlib import crc32
 
 from kvstore.base.damage import JOURNAL_FILE
 from kvstore.base.errors import StartRefused
+from kvstore.storage.errors import UNREADABLE
 from kvstore.storage.log.journal import BLOCK_BYTES, stamp_of
 from kvstore.storage.small_files import NEW_SUFFIX, replace_file
 
@@ -38,7 +39,7 @@ class Format(NamedTuple):
 
 def read_format(directory: Path, *, newest: int) -> Format:
     """Raises OSError, or StartRefused if the format is above `newest` or nothing can stand in for a damaged file."""
-    text, copy_text = (directory / FORMAT).read_bytes(), _read_copy(directory)
+    text, copy_text = _read(directory), _read_copy(directory)
     found, copy = _parse(text), _parse(copy_text)
     damage = f"{directory / FORMAT} is damaged"
     if copy is not None:
@@ -77,6 +78,15 @@ def _conflict(found: Format, copy: Format) -> bool:
 def _parse(text: bytes) -> Format | None:
     found = _TEXT.fullmatch(text)
     return Format(int(found[1]), found[2].decode()) if found else None
+
+
+def _read(directory: Path) -> bytes:
+    try:
+        return (directory / FORMAT).read_bytes()
+    except OSError as error:
+        if error.errno in UNREADABLE:
+            return b""
+        raise
 
 
 def _read_copy(directory: Path) -> bytes:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kvstore.base.limits import MIB
-from kvstore.storage.file_check import DAMAGED_FILE
+from kvstore.storage.file_check import KEPT_FILES
 from kvstore.storage.inventory.audit import Audited, Source, TransactionSource, audit, blocks, read_listed_to
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX
 from kvstore.storage.inventory.reader import Reader
@@ -124,6 +124,7 @@ class Inspections:
             self._open[-1].close()
 
     def discard_damaged_file(self) -> None:
-        """Delete the file that an earlier repair replaced. Raises OSError."""
+        """Delete the files that earlier repairs replaced. Raises OSError."""
         if self._folder is not None:
-            (self._folder / DAMAGED_FILE).unlink(missing_ok=True)
+            for name in reversed(KEPT_FILES):  # the first one stands for all
+                (self._folder / name).unlink(missing_ok=True)

@@ -48,6 +48,8 @@ def check_data_file(folder: Path) -> None:
         metas = readable_metas(file, path)
         if not metas or file.size < META_PAGES * metas[0].page_bytes:
             raise DirectoryLost(f"{path} has no valid LMDB meta page; its data is lost", file=name)
+        if file.met_bad_sector:
+            raise DirectoryLost(f"a meta page of {path} cannot be read", file=name)
         expected = (metas[0].last_page + 1) * metas[0].page_bytes
         if file.size < expected and (
             file.size + UNWRITTEN_BYTES_MAX < expected or not _all_pages_inside(file, metas[0])

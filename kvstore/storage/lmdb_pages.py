@@ -23,6 +23,8 @@ from itertools import chain
 from operator import lt
 from pathlib import Path
 
+from kvstore.storage.errors import UNREADABLE
+
 META_PAGES = 2
 NO_PAGE = (1 << 64) - 1
 MAGIC = 0xBEEFC0DE
@@ -106,6 +108,7 @@ class PageFile:
         self._descriptor = os.open(path, os.O_RDONLY)
         self._direct: int | None = None
         self.read_bytes = 0
+        self.met_bad_sector = False
         if direct and hasattr(os, "O_DIRECT"):
             with suppress(OSError):
                 self._direct = os.open(path, os.O_RDONLY | os.O_DIRECT)
@@ -141,7 +144,8 @@ class PageFile:
             if error.errno == errno.EINVAL and self._direct is not None:  # the file system wants another alignment
                 self._end_direct()
                 return self.read(offset, size)
-            if error.errno in (errno.EIO, errno.EBADMSG):
+            if error.errno in UNREADABLE:
+                self.met_bad_sector = True
                 return b""
             raise
 

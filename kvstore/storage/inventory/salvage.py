@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import lmdb
 
@@ -51,6 +51,20 @@ def salvage(source: Source, loose: Loose, target: lmdb.Environment, layout: Layo
         writer.finish()
     with Reader.begin(target, layout) as reader:
         return sum(1 for _ in audit_all(TransactionSource(reader), layout, listed_to))
+
+
+def refill(earlier: Source, target: lmdb.Environment, layout: Layout) -> int:
+    """Add the records that `target` lists and lacks, and that the file it was copied from has. Return their number."""
+    count = 0
+    with Reader.begin(target, layout) as reader:
+        pairs = chain.from_iterable(earlier.steps(b"", lambda _: None))
+        missing = _listed_among((pair for pair in pairs if reader.txn.get(pair[0]) is None), reader)
+        while some := list(islice(missing, COMMIT_RECORDS)):
+            with Writer.transaction(target, layout) as writer:
+                for key, raw in some:
+                    writer.put(key, raw)
+            count += len(some)
+    return count
 
 
 class _Holes:

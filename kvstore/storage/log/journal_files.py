@@ -9,7 +9,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvstore.base.damage import JOURNAL_FILE
 from kvstore.base.limits import KIB
+from kvstore.storage.errors import UNREADABLE, DirectoryLost
 from kvstore.storage.held_path import HeldPath
 from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_file, sync_path
 from kvstore.system.private_files import FILE_MODE
@@ -48,7 +50,14 @@ class FolderFiles:
         sync_path(self._folder)
 
     def read(self, segment: int) -> bytes:
-        content = self._path(segment).read_bytes()
+        """Raises DirectoryLost. To skip a bad sector would make a loss permanent that a later read could avoid."""
+        path = self._path(segment)
+        try:
+            content = path.read_bytes()
+        except OSError as error:
+            if error.errno in UNREADABLE:
+                raise DirectoryLost(f"{path} cannot be read: {error}", file=f"{JOURNAL_FILE}-{segment}") from error
+            raise
         drop_cache(self._descriptors[segment])  # see `fill`
         return content
 
