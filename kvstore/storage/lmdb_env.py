@@ -15,7 +15,7 @@ import lmdb
 from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost, FileDamaged
-from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
+from kvstore.storage.lmdb_file import DATA_FILE, check_data_file, has_bad_meta
 from kvstore.storage.lmdb_pages import META_PAGES, UNWRITTEN_BYTES_MAX
 from kvstore.storage.os_limits import errno_of
 from kvstore.system.private_files import FILE_MODE, make_private_directory
@@ -58,10 +58,10 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             metasync=True,
             writemap=False,  # a writable map would let a stray pointer write into the file
         )
-    except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
-        text = f"{folder / DATA_FILE} is not a valid LMDB file: {error}"
-        raise DirectoryLost(text, file=f"{folder.name}/{DATA_FILE}") from error
     except (lmdb.Error, OSError) as error:
+        if isinstance(error, (*DAMAGE_ERRORS, lmdb.VersionMismatchError)) or has_bad_meta(folder):
+            text = f"{folder / DATA_FILE} is not a valid LMDB file: {error}"
+            raise DirectoryLost(text, file=f"{folder.name}/{DATA_FILE}") from error
         raise StartRefused(f"can't open {folder / DATA_FILE}: {error}") from error
 
 

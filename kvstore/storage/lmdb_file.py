@@ -10,6 +10,7 @@ Invariant: an unsupported format prevents startup; it is never reported as lost 
 from __future__ import annotations
 
 import struct
+from contextlib import suppress
 from pathlib import Path
 
 import lmdb
@@ -57,6 +58,13 @@ def check_data_file(folder: Path) -> None:
             raise DirectoryLost(
                 f"{path} is truncated: it has {file.size} bytes, expected {expected}; its data is lost", file=name
             )
+
+
+def has_bad_meta(folder: Path) -> bool:
+    """LMDB refuses such a file with one of many errors, some of which have harmless causes too."""
+    with suppress(OSError), PageFile(folder / DATA_FILE) as file:
+        return file.metas().count(None) == 1
+    return False
 
 
 def readable_metas(file: PageFile, path: Path) -> list[Meta]:

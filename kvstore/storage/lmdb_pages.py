@@ -40,6 +40,7 @@ _P_BRANCH, _P_LEAF, _P_OVERFLOW, _P_META = 0x01, 0x02, 0x04, 0x08
 _F_BIGDATA = 0x01
 _DEPTH_MAX = 32
 _KEY_BYTES_MAX = 511
+_ENCRYPTED = 0x2000  # among the flags of a file; kvstore never sets it
 _PAGE_SIZES = [1 << shift for shift in range(9, 17)]
 _DIRECT_BYTES = 4_096  # the alignment of reads that bypass the page cache
 
@@ -189,7 +190,7 @@ def _parse_meta(raw: bytes) -> Meta | None:
     at = one.page_head.size + _META_HEAD.size
     free, main = (_DB.unpack_from(raw, at + number * _DB.size) for number in range(2))
     last_page, transaction = _META_TAIL.unpack_from(raw, at + 2 * _DB.size)
-    if free[0] not in _PAGE_SIZES:
+    if free[0] not in _PAGE_SIZES or free[1] & _ENCRYPTED:
         return None
     roots = [Root(db[1], db[2], db[3], db[4], db[5], db[7]) for db in (free, main)]
     return Meta(one, free[0], roots[0], roots[1], last_page, transaction)

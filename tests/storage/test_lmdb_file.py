@@ -5,6 +5,7 @@ Method: real LMDB files of several shapes, cut at every place that matters.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import struct
@@ -16,7 +17,9 @@ import pytest
 
 from kvstore.base.errors import StartRefused
 from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.lmdb_env import open_environment
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
+from kvstore.storage.lmdb_pages import META_BYTES
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
@@ -98,6 +101,24 @@ def test_the_other_meta_page_serves_when_one_is_unreadable(tmp_path: Path) -> No
         file.write(bytes(2 * PAGE))
     with pytest.raises(DirectoryLost, match="no valid"):
         check_data_file(path.parent)
+
+
+@pytest.mark.parametrize("page", [0, 1])
+def test_no_bit_of_a_meta_page_is_taken_for_a_problem_of_the_host(tmp_path: Path, page: int) -> None:
+    """Only DirectoryLost leads to a repair. Any other refusal would be repeated at every start."""
+    path = build(tmp_path / "env", keys=100, value_bytes=100)
+    intact, refusals = path.read_bytes(), []
+    with path.open("r+b") as file:
+        for at in range(page * PAGE, page * PAGE + META_BYTES):
+            for bit in range(8):
+                os.pwrite(file.fileno(), bytes([intact[at] ^ 1 << bit]), at)
+                try:
+                    with contextlib.suppress(DirectoryLost):
+                        open_environment(path.parent, map_bytes=1 << 24).close()
+                except StartRefused as error:
+                    refusals.append((at, bit, str(error)))
+            os.pwrite(file.fileno(), intact[at : at + 1], at)
+    assert refusals == []
 
 
 def test_a_foreign_file(tmp_path: Path) -> None:
