@@ -24,6 +24,7 @@ from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.meta.keyspace_tombstones import tombstone_writes
 from kvstore.operations import Put, encode
+from kvstore.operations.etcd import CompactTo
 from kvstore.recovery.findings import Report, save_report
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.revisions import raised_image, raising_operation
@@ -142,7 +143,8 @@ async def _update_data(node: StoppedNode, replica: ReplicaSurvey, shard: ShardPl
     """Raise the revision and append the repairs. Idempotent."""
     group, seen = replica.group, shard.revision or replica.revision
     image = node.state.shards()[group]
-    if decode_meta(image.meta).merging is not None:
+    meta = decode_meta(image.meta)
+    if meta.merging is not None:
         await _write_durably(node, lambda done: node.state.create_shard(group, raised_image(image, seen), done))
         return
     log = node.log.open_group(group, verify_from=replica.applied)
@@ -151,7 +153,11 @@ async def _update_data(node: StoppedNode, replica: ReplicaSurvey, shard: ShardPl
     except DamagedRecord as error:
         raise NotUsable(f"{node.path}: the log of shard {group} is corrupt: {error}") from None
     if operation is not None:
-        await _append(node, replica, [encode([operation]), *shard.repairs])
+        entries = [encode([operation])]
+        if meta.settings is not None and meta.settings.etcd:
+            # etcd watches resume by revision alone. One that has seen a lost write must list the keys again.
+            entries.append(encode([CompactTo(0, operation.revision)]))
+        await _append(node, replica, [*entries, *shard.repairs])
 
 
 async def _append(node: StoppedNode, replica: ReplicaSurvey, encoded: Sequence[bytes]) -> None:

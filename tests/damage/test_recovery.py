@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.base.errors import Compacted
 from kvstore.base.ids import META_SHARD
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
@@ -92,6 +93,31 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
         with cluster.sync_client(timeout=30) as kv:
             assert {item.key: item.value for item in kv.scan()} == data
         wait_replicated(cluster, intact)
+
+
+def test_an_etcd_keyspace_is_compacted_past_its_lost_writes(tmp_path):
+    with ThreadedCluster(3, data=tmp_path) as cluster:
+        wait_members(cluster, 3)
+        rest(cluster, "n1", "PUT", "keyspaces/k8s", {"kind": "etcd"})
+        with cluster.sync_client(keyspace="k8s", timeout=30) as kv:
+            kv.put("key", "kept")
+            eventually(lambda: all(3 in node.host.core.replicas for node in cluster.nodes.values()))
+            flush(cluster, 3)
+            cluster.stop("n3")
+            lost = kv.put("key", "lost")
+        cluster.stop("n1")
+        cluster.stop("n2")
+        survey, plan = str(tmp_path / "n3.json"), str(tmp_path / "plan.json")
+        kvctl("recover", "survey", str(tmp_path / "n3"), "--out", survey)
+        kvctl("recover", "plan", survey, "--out", plan)
+        kvctl("recover", "apply", str(tmp_path / "n3"), "--plan", plan, "--yes")
+        cluster.start("n3")
+        with cluster.sync_client(keyspace="k8s", timeout=30) as kv:
+            assert kv.get("key") == b"kept"
+            with pytest.raises(Compacted):
+                kv.get("key", revision=lost)
+            revision = kv.put("key", "new")
+            assert kv.get("key", revision=revision - 1) == b"kept"
 
 
 def test_damage_anywhere_in_a_replica_disqualifies_it(tmp_path):
