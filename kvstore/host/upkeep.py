@@ -17,12 +17,15 @@ from heapq import heappop, heappush
 from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.replica.countdown import Countdown
+from kvstore.replica.countdown import LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
+from kvstore.replica.footprints import read_key, read_lease
 from kvstore.replica.maintainer import FULL_DISK, FULL_DISK_HISTORY_MS
 from kvstore.replica.replica import Replica
+from kvstore.replica.timer_queue import Running, TimerQueue
 from kvstore.state.maintenance import Checkpoint, Compact, Expire, ExpireLeases
 from kvstore.state.shard import ShardState
+from kvstore.storage.protocol import StateStore
 
 WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half of one
 TURN_WORK = 200  # a keyspace's turn ends with the visit that uses this up
@@ -31,6 +34,7 @@ LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
 LOCKED_RETRY_MS = 100
+DAMAGED_RETRY_MS = 60_000
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
@@ -163,8 +167,12 @@ class Upkeep:
             leases.interrupt()
         for one in (countdown, leases.countdown):
             if one.loading:
-                self._work_left -= one.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
-                self._wanted[replica.group] = None
+                try:
+                    self._work_left -= one.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
+                    self._wanted[replica.group] = None
+                except DamagedRecord as error:  # the remaining timers wait for the repair, and the keys are served
+                    replica.report_damage(error)
+                    self._work_left -= LOAD_STEP // 2
 
     def _is_due(self, replica: Replica, at: int | None, now_ms: int) -> bool:
         """Whether that time has come. If not, visit the replica again by then."""
@@ -196,7 +204,7 @@ class Upkeep:
         if state.deletion is not None:
             return
         if maintainer.pending(Expire) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
-            due = queue.take(now_ms, EXPIRE_KEYS_MAX)
+            due = self._intact(replica, queue, read_key, now_ms, queue.take(now_ms, EXPIRE_KEYS_MAX))
             step = Expire(state.timers.plane, [(key, serial) for _, key, serial in due])
             retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
             maintainer.stage(state, step, partial(queue.put_back, due, retry_at))
@@ -214,12 +222,33 @@ class Upkeep:
         if state.deletion is not None:
             return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
-            taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
+            intact = partial(self._intact, replica, leases.countdown.queue, read_lease, now_ms)
+            taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX, intact)
             for grace_ms, timers in by_grace.items():
                 step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
                 maintainer.stage(state, step, partial(leases.countdown.queue.put_back, timers))
             self._work_left -= LEASE_COST * taken
             self._wanted[replica.group] = None
+
+    def _intact(
+        self,
+        replica: Replica,
+        queue: TimerQueue,
+        read: Callable[[StateStore, bytes], None],
+        now_ms: int,
+        due: list[Running],
+    ) -> list[Running]:
+        """The timers whose expiry would not stop a replica with known damage. The others are postponed."""
+        if not replica.has_damage:
+            return due
+        intact = []
+        for timer in due:
+            try:
+                read(self._environment.state_store, timer[1])
+                intact.append(timer)
+            except DamagedRecord:
+                queue.put_back([timer], now_ms + DAMAGED_RETRY_MS)
+        return intact
 
     def _checkpoint(self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int) -> None:
         maintainer = replica.maintainer

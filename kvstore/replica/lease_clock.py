@@ -167,12 +167,14 @@ class LeaseClock:
         earliest = self.countdown.queue.earliest()
         return None if earliest is None else max(earliest, min(self._hold_until, earliest + HOLD_MS_MAX))
 
-    def take_due(self, now_ms: int, limit: int) -> tuple[int, dict[int, list[Running]]]:
+    def take_due(
+        self, now_ms: int, limit: int, select: Callable[[list[Running]], list[Running]] = list
+    ) -> tuple[int, dict[int, list[Running]]]:
         """Take due timers and start the sweeps among them. Return their number, and the others by the grace in
-        milliseconds that they get. Raises DamagedRecord."""
+        milliseconds that they get. `select` may put some back. Raises DamagedRecord."""
         due = self.countdown.queue.take(now_ms - HOLD_MS_MAX if now_ms < self._hold_until else now_ms, limit)
         by_grace: dict[int, list[Running]] = {}
-        for running in due:
+        for running in select(due):
             if running[1].endswith(SWEEP):
                 self._sweep(running)
             else:

@@ -17,7 +17,8 @@ from kvstore.operations import (
 from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import BULK, lane_of
-from kvstore.replica.direct_reads import read_footprints, refuse_damaged
+from kvstore.replica.direct_reads import refuse_damaged
+from kvstore.replica.footprints import read_footprints
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused

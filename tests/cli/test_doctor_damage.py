@@ -68,7 +68,7 @@ def test_the_only_copy_is_restored_and_never_removed():
     assert [check for check, level in checks(found) if level == BAD] == ["damage"]
     finding = only("damage", found)
     assert any(step.startswith("kvctl restore BACKUP --only default --as") for step in finding.next)
-    assert "restart n1" in finding.next[1] and finding.next[2].startswith("kvctl backup NEW")
+    assert finding.next[1].startswith("kvctl backup NEW") and "restart n1" in finding.next[2]
     assert finding.why.endswith(r"a\x1b[2J\nb")
 
 

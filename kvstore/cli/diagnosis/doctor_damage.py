@@ -51,8 +51,8 @@ def _restore_steps(evidence: Evidence, name: str, found: Sequence[Damage]) -> li
     keyspaces = sorted({shard.keyspace for shard in evidence.observed.shards if shard.id in damaged})
     steps = [
         f"keep the data directory of {name}: it is the only copy",
-        f"if the disk could not be read for a while, restart {name}: it then reads the lost records again",
         "kvctl backup NEW  # if it succeeds, no current key is damaged, and restoring it loses nothing",
+        f"if the disk could not be read for a while, restart {name}: it then reads the lost records again",
         "kvctl restore BACKUP  # a backup or an archive, into a new cluster on a good disk",
     ]
     if META_SHARD not in damaged:
