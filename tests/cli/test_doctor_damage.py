@@ -5,6 +5,7 @@ import pytest
 from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.damage_text import RECENT_MS, repair_text
 from kvstore.cli.cluster_status import node_view
+from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.observed import Trouble
@@ -169,3 +170,9 @@ def test_status_is_not_healthy_until_the_repair():
         assert "awaiting a repair: n3" in ctl("status").stderr
         on_loop(cluster, repair)
         assert ctl.json("status")["healthy"] is True
+
+
+@pytest.mark.parametrize(("hashes", "damaged"), [([None, None, "a"], True), ([None, "a", "b"], False), ("abc", False)])
+def test_damaged_records_are_told_apart_from_replicas_that_differ(hashes, damaged):
+    replicas = [{"hash": one, "corrupt": one is None, "forked": False} for one in hashes]
+    assert is_only_damaged({"replicas": replicas, "majority_hash": None}) is damaged

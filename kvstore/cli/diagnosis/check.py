@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -57,6 +58,14 @@ async def _check(rest: Rest, shard: int, *, keep_going: bool) -> dict[str, Any]:
         return {"shard": shard, "status": "incomplete", "error": error.message, "replicas": []}
 
 
+def is_only_damaged(report: Mapping[str, Any]) -> bool:
+    """Whether no majority agreed because of damaged records, while no two readable replicas differ."""
+    replicas = report["replicas"]
+    hashes = {one["hash"] for one in replicas if one["hash"]}
+    explained = any(one["corrupt"] for one in replicas) and not any(one["forked"] for one in replicas)
+    return explained and len(hashes) <= 1 and report["majority_hash"] is None
+
+
 def _show(report: dict[str, Any]) -> None:
     detail = f": {report['error']}" if "error" in report else f" at index {report['index']}"
     click.echo(f"shard {report['shard']}: {report['status']}{detail}")
@@ -66,5 +75,7 @@ def _show(report: dict[str, Any]) -> None:
         fault = "forked log" if replica["forked"] else "corrupt record" if replica["corrupt"] else None
         result = fault or replica["error"] or replica["hash"][:16]
         click.echo(f"  {replica['node']}  {result}{'  (rebuilding)' if replica['rebuild'] else ''}")
-    if report["status"] == "inconsistent" and report["majority_hash"] is None:
+    if is_only_damaged(report):
+        click.echo("  a damaged replica is rebuilt once an intact one leads: run kvctl doctor")
+    elif report["status"] == "inconsistent" and report["majority_hash"] is None:
         click.echo("  no majority, so nothing is rebuilt: see docs/consistency-check.md")

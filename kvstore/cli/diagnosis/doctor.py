@@ -24,6 +24,7 @@ from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
+from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather, shards_text
 from kvstore.cli.diagnosis.observed import NodeSeen, Observed, ShardSeen, Trouble
 from kvstore.cli.records import typed
@@ -228,6 +229,8 @@ def _inconsistent(evidence: Evidence) -> Iterator[Finding]:
             why = (
                 f"the data on {', '.join(rebuilt)} differed from the majority's; no check has passed since the rebuild"
             )
+        elif is_only_damaged(report):
+            why = "some have damaged records, which no read returns; they are rebuilt once an intact replica leads"
         elif report["majority_hash"] is None:
             why = "no majority of voters has the same data, so nothing is rebuilt; reads may return wrong results"
         else:
