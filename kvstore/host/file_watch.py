@@ -1,4 +1,4 @@
-"""Notices data files that are deleted or replaced while the node has them open.
+"""Notices data files that are deleted or replaced while the node has them open, and a truncated journal.
 
 The node can still read and write such a file, but the next start would not find those writes. They may be the last
 copy, so the node writes the file again. It stops if a whole folder is affected, because it no longer holds the lock on
@@ -36,15 +36,17 @@ class FileWatch:
     async def run(self, health: DiskHealth) -> None:
         """The node's background task. Ends with FileDamaged if a file cannot be written again."""
 
-        def restored(file: str) -> None:
-            logger.error("%s %s, and has been written again", file, _LOST)
-            health.add(file, NO_SHARD, f"it {_LOST}", Repair.REWRITTEN)
+        def restored(file: str, what: str = _LOST) -> None:
+            logger.error("%s %s, and has been written again", file, what)
+            health.add(file, NO_SHARD, f"it {what}", Repair.REWRITTEN)
 
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             self._check_folders()
             for segment in await self._log.restore_journal():
                 restored(f"{JOURNAL_FILE}-{segment}")
+            for segment in await self._log.journaled.mend_journal():
+                restored(f"{JOURNAL_FILE}-{segment}", "was truncated while the node was running")
             for file, store in self._stores.items():
                 if not store.file.is_lost():
                     continue

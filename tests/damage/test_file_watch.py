@@ -1,5 +1,6 @@
 """A file that is deleted or replaced under a running node is written again, even if it was the only copy."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -28,8 +29,12 @@ def swap(path):
     return original
 
 
-@pytest.mark.parametrize(("change", "stop"), [(Path.unlink, "stop"), (Path.unlink, "kill"), (swap, "kill")])
-@pytest.mark.parametrize("file", ["state/data.mdb", "log/data.mdb", "log/journal-0"])
+FILES = ("state/data.mdb", "log/data.mdb", "log/journal-0")
+CHANGES = ((Path.unlink, "stop"), (Path.unlink, "kill"), (swap, "kill"))
+CUTS = [("log/journal-0", lambda path, size=size: os.truncate(path, size), "kill") for size in (0, 100, 9_000)]
+
+
+@pytest.mark.parametrize(("file", "change", "stop"), [(file, *one) for file in FILES for one in CHANGES] + CUTS)
 async def test_a_single_node_loses_nothing(file, change, stop):
     async with LocalCluster(nodes=1) as cluster, cluster.client(timeout=30) as kv:
         node = cluster.nodes["n1"]

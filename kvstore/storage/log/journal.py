@@ -130,6 +130,11 @@ class Journal:
     def file_bytes(self) -> int:
         return sum(self._sizes)
 
+    @property
+    def released(self) -> int:
+        """The number of the last record that LMDB has."""
+        return self._released
+
     def release(self, number: int) -> None:
         """LMDB has all records up to this one."""
         self._released = number
@@ -157,6 +162,22 @@ class Journal:
         if not number % FAR_MARK_RECORDS:
             self._files.write(self._segment, 0, self._first_block(self._segment))
         return len(record)
+
+    def truncated(self) -> list[int]:
+        """The segments that are shorter than they should be. On another thread, it may include one that is new."""
+        return [
+            at for at, (found, size) in enumerate(zip(self._files.sizes(), self._sizes, strict=False)) if found < size
+        ]
+
+    def extend_truncated(self) -> list[int]:
+        """Return the segments. Until LMDB has all records, recovery still finds that some are lost. Raises OSError."""
+        segments = self.truncated()
+        for segment in segments:
+            found = self._files.sizes()[segment]
+            self._files.fill(segment, found, self._sizes[segment] - found)
+            self._files.write(segment, 0, self._first_block(segment))
+            self._files.sync(segment)
+        return segments
 
     def _mark(self, epoch: int, number: int) -> bytes:
         body = _MARK_BODY.pack(epoch, number)

@@ -42,6 +42,7 @@ from kvstore.storage.writer import OnCommit, Writer, WriterThread
 SWEEP_PER_STORE = 64  # minimum budget per transaction for deleting compacted entries
 SWEEP_WHEN_IDLE = 2_000
 SWEEP_IDLE_SECONDS = 1.0
+MEND_POLL_SECONDS = 0.01
 
 _STAMP_KEY = log_key(NODE, LogKind.STAMP)
 _JOURNAL_KEY = log_key(NODE, LogKind.JOURNAL)
@@ -212,6 +213,17 @@ class JournaledEnv:
         finished = asyncio.Event()
         self._submit(_Submission((), 0, self._loop.time(), before=action), finished.set)
         await finished.wait()
+
+    async def mend_journal(self) -> list[int]:
+        """Make up for truncated segments with the records that are still in memory. Return the segments."""
+        segments: list[int] = []
+        if self._journal.truncated():
+            await self.between_records(lambda: segments.extend(self._journal.extend_truncated()))
+            needed = self._journal.number
+            while segments and self._journal.released < needed:
+                self.store_now()
+                await asyncio.sleep(MEND_POLL_SECONDS)
+        return segments
 
     def store_now(self) -> None:
         """Move the journal's content to LMDB without waiting for more, so that compacted entries are deleted."""
