@@ -28,7 +28,7 @@ _MEMORY = "add memory or raise the memory limit (`ulimit -v`, `ulimit -d`, syste
 _INODES = "the file system has no free inodes (`df -i`): delete files on it, or move --data to another volume"
 _LOCKS = "the file system does not support locks: put --data on a local file system"
 _READERS = "all LMDB reader slots are taken: stop other programs that have the files in --data open"
-_REMOVED = "the data directory was removed, moved or unmounted: put it back before you restart the node"
+REMOVED = "the data directory was removed, moved or unmounted: put it back before you restart the node"
 _TEMPORARY = (errno.EADDRNOTAVAIL, errno.ENOSPC, errno.EDQUOT, errno.ENFILE)
 _REMEDIES = {
     errno.ENOMEM: (
@@ -99,7 +99,7 @@ def _remedy(error: BaseException, data: Path) -> str | None:
     if code == errno.ENOSPC and (volume := _volume(data)) and volume.f_files and not volume.f_favail:
         return _INODES
     if isinstance(error, FileNotFoundError) and _is_removed(data, error.filename):
-        return _REMOVED
+        return REMOVED
     if code == errno.EACCES and (isinstance(error, lmdb.Error) or getattr(error, "filename", None)):
         return f"give user {os.geteuid()} read and write access (`chown -R`, systemd User=, docker --user)"
     return None if code is None else _REMEDIES.get(code)

@@ -257,6 +257,6 @@ def test_a_node_whose_directory_disappears_exits_and_says_so(tmp_path, replaced)
             data.mkdir()
         process.send_signal(signal.SIGCONT)
         _, err = process.communicate(timeout=WAIT_SECONDS)
-    assert process.returncode == 1, err
+    assert process.returncode == 2, err  # a restart would form an empty cluster
     assert "the data directory was removed" in err
     assert "Traceback" not in err

@@ -247,9 +247,18 @@ async def _die_if_failed(node: Node) -> None:
     A node rejected by its cluster instead stops cleanly and raises StartRefused.
     """
     from kvstore.storage.errors import FileDamaged
-    from kvstore.storage.os_limits import explain_limit
+    from kvstore.storage.format_file import FORMAT
+    from kvstore.storage.os_limits import REMOVED, explain_limit
 
-    if not node.fatal.done() or isinstance(error := node.fatal.result(), FileDamaged):
+    if not node.fatal.done():
+        return
+    error = node.fatal.result()
+    if not isinstance(error, StartRefused) and not os.access(node.config.data / FORMAT, os.F_OK):
+        # A new start would form an empty cluster, so tell the supervisor not to try one.
+        log.critical("%s: %s", node.config.data, REMOVED)
+        logging.shutdown()
+        os._exit(2)
+    if isinstance(error, FileDamaged):
         return
     if isinstance(error, StartRefused):
         await node.stop()
