@@ -128,6 +128,8 @@ class DataDirectory:
         if marker.crash:
             logger.error("the previous process crashed, possibly on damaged data:\n%s", marker.crash)
         self.was_checked = verify or marker.is_set
+        # The check may miss what LMDB trips over. A rewrite keeps only the records, so it removes that too.
+        unseen = "the process crashed again after a check had found nothing" if marker.crashed_again else ""
         for part in (LOG, STATE):
             folder, file = self.path / part, f"{part}/{DATA_FILE}"
             if not (folder / DATA_FILE).exists():
@@ -145,13 +147,15 @@ class DataDirectory:
             if self.was_checked or retries:
                 logger.warning("checking every page of %s", folder / DATA_FILE)
             if self.was_checked or retries or (part == LOG and self.is_shared and not has_inventory(folder)):
-                rewrite = repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, ""))
+                rewrite = repair_file(folder, shared=self.is_shared, known=marker.damage.get(file, unseen))
             if retries:
                 retry_lost_records(folder)
             if rewrite := rewrite or earlier:
                 self.rewrites.append(rewrite)
         if self.was_checked:
             marker.clear()
+        if marker.crash and not self.rewrites:
+            marker.on_nothing_found()
 
     def mark_stale(self, folder: Path) -> None:
         """Keep the next start from using a folder that has taken the place of an open one. Never touches another

@@ -63,7 +63,10 @@ def check_data_file(folder: Path) -> None:
 def has_bad_meta(folder: Path) -> bool:
     """LMDB refuses such a file with one of many errors, some of which have harmless causes too."""
     with suppress(OSError), PageFile(folder / DATA_FILE) as file:
-        return file.metas().count(None) == 1
+        try:
+            file.checked_meta()
+        except BadPage:
+            return any(file.metas())
     return False
 
 

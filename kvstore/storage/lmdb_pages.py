@@ -40,7 +40,7 @@ _P_BRANCH, _P_LEAF, _P_OVERFLOW, _P_META = 0x01, 0x02, 0x04, 0x08
 _F_BIGDATA = 0x01
 _DEPTH_MAX = 32
 _KEY_BYTES_MAX = 511
-_ENCRYPTED = 0x2000  # among the flags of a file; kvstore never sets it
+_FREE_FLAGS = (0x0008, 0x4008)  # integer keys, and possibly a file that was created without a folder of its own
 _PAGE_SIZES = [1 << shift for shift in range(9, 17)]
 _DIRECT_BYTES = 4_096  # the alignment of reads that bypass the page cache
 
@@ -90,6 +90,8 @@ class Root:
     @property
     def pages(self) -> int:
         return self.branch_pages + self.leaf_pages + self.overflow_pages
+
+    padding: int  # the page size in the tree of free pages, and otherwise 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,8 +173,11 @@ class PageFile:
         fresh = even.transaction == odd.transaction == 0
         if not fresh and (even.transaction % 2 or abs(even.transaction - odd.transaction) != 1):
             raise BadPage(0, f"has transaction {even.transaction}, and page 1 has {odd.transaction}")
+        for page, meta in enumerate((even, odd)):
+            if meta.free.flags not in _FREE_FLAGS:
+                raise BadPage(page, "has unexpected flags")
         newest = max(even, odd, key=lambda meta: meta.transaction)
-        if newest.main.flags:
+        if newest.main.flags or newest.main.padding:
             raise BadPage(newest.transaction % 2, "has unexpected flags")
         return newest
 
@@ -190,9 +195,9 @@ def _parse_meta(raw: bytes) -> Meta | None:
     at = one.page_head.size + _META_HEAD.size
     free, main = (_DB.unpack_from(raw, at + number * _DB.size) for number in range(2))
     last_page, transaction = _META_TAIL.unpack_from(raw, at + 2 * _DB.size)
-    if free[0] not in _PAGE_SIZES or free[1] & _ENCRYPTED:
+    if free[0] not in _PAGE_SIZES:
         return None
-    roots = [Root(db[1], db[2], db[3], db[4], db[5], db[7]) for db in (free, main)]
+    roots = [Root(db[1], db[2], db[3], db[4], db[5], db[7], db[0]) for db in (free, main)]
     return Meta(one, free[0], roots[0], roots[1], last_page, transaction)
 
 

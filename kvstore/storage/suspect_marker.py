@@ -1,10 +1,11 @@
 """A file that tells the next start to check the LMDB files before it opens them.
 
 Damage can kill a process inside LMDB, at the same place after every restart. The marker breaks that loop. It is blank,
-or holds lines of three kinds:
+or holds lines of these kinds:
 
     start                   a process opened the directory, and has neither closed it nor run for long
     damaged FILE: TEXT      the node stopped because of FileDamaged
+    checked                 that process began with a check, after a crash, and found nothing
     anything else           a stack trace, written as the process died (system/crash_guard)
 
 Invariant: a blank marker still occupies a block, so that a line can be added on a full disk.
@@ -22,7 +23,7 @@ from kvstore.system.private_files import FILE_MODE
 SUSPECT = "SUSPECT"
 SHORT_RUNS_MAX = 2  # one unclean exit soon after a start is most likely a kill
 READ_BYTES_MAX = 16_384
-_START, _DAMAGED = "start", "damaged "
+_START, _CHECKED, _DAMAGED = "start", "checked", "damaged "
 
 
 class SuspectMarker:
@@ -43,12 +44,18 @@ class SuspectMarker:
             if line.startswith(_DAMAGED)
             for file, _, what in [line.removeprefix(_DAMAGED).partition(": ")]
         }
-        self.crash = "\n".join(line for line in lines if line != _START and not line.startswith(_DAMAGED))
+        self.crash = "\n".join(
+            line for line in lines if line not in (_START, _CHECKED) and not line.startswith(_DAMAGED)
+        )
+        self.crashed_again = bool(self.crash) and _CHECKED in lines
         self.is_set = bool(self.damage or self.crash) or lines.count(_START) >= SHORT_RUNS_MAX
         self._holds_damage = False
 
     def on_start(self) -> None:
         self._add(_START)
+
+    def on_nothing_found(self) -> None:
+        self._add(_CHECKED)
 
     def on_damage(self, error: FileDamaged) -> None:
         """Record the damage, so that `clear` no longer has an effect."""

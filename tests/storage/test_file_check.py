@@ -1,11 +1,17 @@
 """Damage to real pages is found with plain reads, and the rewritten file hides no loss.
 
-The damage comes from the harness, whose parser is independent of the product's. LMDB never opens a damaged file here.
+The damage comes from the harness, whose parser is independent of the product's.
+LMDB opens no file that fails the check.
 """
 
+import mmap
 import random
 import shutil
+import subprocess
+import sys
 from functools import partial
+from itertools import product
+from pathlib import Path
 
 import lmdb
 import pytest
@@ -15,6 +21,7 @@ from jepsen.damage.inject import Damager, File, Harm
 from jepsen.damage.lmdb_pages import map_pages
 from kvstore.base.errors import DamagedRecord, StartedTooEarly
 from kvstore.storage import file_check, records
+from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.file_check import DAMAGED_FILE, check_file, repair_file
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
@@ -22,7 +29,7 @@ from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.lmdb_env import open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
-from kvstore.storage.lmdb_pages import BadPage, PageFile, Tree, check_allocation
+from kvstore.storage.lmdb_pages import META_BYTES, BadPage, PageFile, Tree, check_allocation
 from kvstore.storage.suspect_marker import SuspectMarker
 
 MAP_BYTES = 1 << 28
@@ -202,3 +209,49 @@ def test_the_marker_is_set_by_damage_a_crash_or_repeated_short_runs(tmp_path):
     assert damaged.is_set and damaged.damage == {"log/data.mdb": "page 7: bad"}
     (tmp_path / "SUSPECT").write_bytes(b"\nFatal Python error: Aborted\xff\n")
     assert run().is_set and "Aborted" in run().crash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", [0, 1], ids=["lmdb-0.9", "lmdb-1.0"])
+def test_every_bit_of_the_meta_pages_is_noticed_or_harmless(tmp_path, engine):
+    """In a process of its own, since a bit that the check misses may crash LMDB."""
+    script = f"from {__name__} import flip_meta_bits; flip_meta_bits({str(tmp_path)!r}, {engine})"
+    root = Path(__file__).parents[2]
+    done = subprocess.run([sys.executable, "-c", script], cwd=root, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-10:] + done.stderr
+
+
+def flip_meta_bits(directory, engine):
+    lmdb.open = partial(lmdb.open, lib_version=engine)
+    rng, model, folder = random.Random(1), {}, Path(directory) / "state"
+    with open_environment(folder, map_bytes=MAP_BYTES) as env:
+        open_inventory(env, STATE_LAYOUT, shared=False, list_all=False)
+        for _ in range(4):
+            write(env, model, rng, 12)
+    intact = (folder / DATA_FILE).read_bytes()
+    for page, at, bit in product((0, 1), range(META_BYTES), range(8)):
+        print(page, at, bit, flush=True)
+        damaged = bytearray(intact)
+        damaged[page * mmap.PAGESIZE + at] ^= 1 << bit
+        (folder / DATA_FILE).write_bytes(damaged)
+        if not check_file(folder, shared=False):
+            with open_environment(folder, map_bytes=MAP_BYTES) as env:
+                expected = dict(model)
+                for _ in range(2):
+                    write(env, expected, rng, 3)
+                with Reader.begin(env, STATE_LAYOUT) as reader:
+                    assert dict(reader.pairs(b"d", b"e")) == expected
+
+
+def test_a_second_crash_after_a_clean_check_rewrites_both_files(tmp_path):
+    DataDirectory.open(tmp_path).close()
+    for part in ("log", "state"):
+        with open_environment(tmp_path / part, map_bytes=MAP_BYTES) as env:
+            open_inventory(env, file_check.layout_of(tmp_path / part), shared=True, list_all=True)
+    left = ""
+    for rewritten in ([], ["log/data.mdb", "state/data.mdb"], []):
+        (tmp_path / "SUSPECT").write_text(f"{left}Fatal Python error: Aborted\n")
+        directory = DataDirectory.open(tmp_path)
+        left = (tmp_path / "SUSPECT").read_text()
+        directory.close()
+        assert [one.file for one in directory.rewrites] == rewritten
