@@ -68,6 +68,15 @@ def write_format(directory: Path, version: int, stamp: str) -> None:
     replace_file(directory / FORMAT, text)
 
 
+def is_gone(directory: Path) -> bool:
+    """Whether the path certainly holds no data directory any more. A failing disk leaves that open."""
+    try:
+        (directory / FORMAT).stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
 def _conflict(found: Format, copy: Format) -> bool:
     """Whether an earlier release, which leaves the copy as it is, cannot have changed the version like this."""
     if found.version > copy.version:

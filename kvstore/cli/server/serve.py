@@ -247,13 +247,13 @@ async def _die_if_failed(node: Node) -> None:
     A node rejected by its cluster instead stops cleanly and raises StartRefused.
     """
     from kvstore.storage.errors import FileDamaged
-    from kvstore.storage.format_file import FORMAT
+    from kvstore.storage.format_file import is_gone
     from kvstore.storage.os_limits import REMOVED, explain_limit
 
     if not node.fatal.done():
         return
     error = node.fatal.result()
-    if not isinstance(error, StartRefused) and not os.access(node.config.data / FORMAT, os.F_OK):
+    if not isinstance(error, StartRefused) and is_gone(node.config.data):
         # A new start would form an empty cluster, so tell the supervisor not to try one.
         log.critical("%s: %s", node.config.data, REMOVED)
         logging.shutdown()
