@@ -13,7 +13,7 @@ from tests.cli.conftest import on_loop
 
 SETTINGS = {"flush_interval_ms": 3_600_000}  # no flush moves a page while a test edits the file
 PAGE = mmap.PAGESIZE
-FLAGS_AT, LOWER_AT, HEADER_BYTES, LEAF = 10, 12, 16, 2  # of an LMDB page
+FLAGS_AT, LOWER_AT, UPPER_AT, HEADER_BYTES, LEAF = 10, 12, 14, 16, 2  # of an LMDB page
 
 
 def marker():
@@ -35,14 +35,23 @@ def flip(directory, text):
             os.pwrite(file.fileno(), bytes([text[-1] ^ 1]), place)
 
 
+def leaves_with(data, pattern):
+    """The offsets of the leaf pages with a match in a record. The unused part of any page may hold stale memory."""
+    starts = set()
+    for found in re.finditer(pattern, data, re.DOTALL):
+        start = found.start() // PAGE * PAGE
+        upper = int.from_bytes(data[start + UPPER_AT : start + HEADER_BYTES], "little")
+        if data[start + FLAGS_AT] == LEAF and found.start() >= start + upper:
+            starts.add(start)
+    assert starts, f"{pattern!r} is in no leaf page"
+    return sorted(starts)
+
+
 def damage_pages(directory, text, change):
     """Apply `change` to every leaf page of the state file that holds the text."""
     with (directory / "state" / "data.mdb").open("r+b") as file:
         data = file.read()
-        starts = {found.start() // PAGE * PAGE for found in re.finditer(re.escape(text), data)}
-        leaves = [start for start in starts if data[start + FLAGS_AT] == LEAF]
-        assert leaves, f"{text!r} is in no leaf page"
-        for start in leaves:
+        for start in leaves_with(data, re.escape(text)):
             os.pwrite(file.fileno(), change(data[start : start + PAGE]), start)
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from kvstore.base.errors import StartRefused
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from tests.damage.disks import PAGE, SETTINGS, is_flushed, marker
+from tests.damage.disks import PAGE, SETTINGS, is_flushed, leaves_with, marker
 from tests.node.test_membership import QUICK
 from tests.node.test_replacement import replicated
 
@@ -81,8 +80,8 @@ async def test_a_single_node_gets_back_the_records_of_a_page_that_reads_again(mo
         with monkeypatch.context() as patch, contextlib.ExitStack() as failing:
             for key in (b"100", b"new"):  # the second record is not in the file that the first rewrite kept
                 await cluster.stop("n1")
-                record = re.compile(b"\x01" + key + b".{0,32}" + data[key], re.DOTALL)  # in the keyspace with number 1
-                pages = [found.start() // PAGE for found in record.finditer(path.read_bytes())]
+                record = b"\x01" + key + b".{0,32}" + data[key]  # in the keyspace with number 1
+                pages = [start // PAGE for start in leaves_with(path.read_bytes(), record)]
                 failing.enter_context(fail_reads(patch, path, pages))
                 (cluster.folder / "n1/SUSPECT").write_text("a crash\n")
                 await cluster.start("n1")

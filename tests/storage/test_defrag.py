@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 import random
-import re
 import shutil
 import subprocess
 import sys
@@ -23,6 +22,7 @@ from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.lmdb_env import COPY_FILE
 from kvstore.storage.protocol import LogWrite, NodeIdentity, Record, ShardChange, nobody_waits
 from kvstore.storage.state.store import LmdbStateStore
+from tests.damage.disks import LOWER_AT, PAGE, leaves_with
 from tests.storage.backends import LmdbBackend, durable, entries, image
 from tests.storage.conformance.test_state_store import END, START, flush, key, record, scan_all
 
@@ -171,8 +171,9 @@ async def test_a_damaged_file_is_not_replaced_by_its_copy(tmp_path: Path, harm: 
     await durable(lambda done: store.write_frozen({}, done))
     path = tmp_path / "data.mdb"
     with path.open("r+b") as file:
-        for at in [found.start() for found in re.finditer(b"value<100>", file.read())]:
-            file.seek(at if harm == "value" else at - at % 4_096 + 12)
+        data = file.read()
+        for start in leaves_with(data, b"value<100>"):
+            file.seek(data.rindex(b"value<100>", start, start + PAGE) if harm == "value" else start + LOWER_AT)
             file.write(b"\x20")
     inode = path.stat().st_ino
     with pytest.raises(CopyDamaged):
