@@ -186,7 +186,7 @@ class FakeNode:
 
 kvstore.node.Node = FakeNode
 from kvstore.cli.main import kvstore as command
-command(["serve", "--name", "n1", "--data", "/d"])
+command(["serve", "--name", "n1", "--data", sys.argv[2]])
 """
 
 
@@ -199,10 +199,10 @@ command(["serve", "--name", "n1", "--data", "/d"])
         ("signals", 128 + signal.SIGTERM, "second signal: exiting immediately"),
     ],
 )
-def test_a_fatal_error_and_a_second_signal_end_at_once(how: str, exit_code: int, says: str) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", FAKE_NODE, how], capture_output=True, text=True, timeout=WAIT_SECONDS, env=ENVIRONMENT
-    )
+def test_a_fatal_error_and_a_second_signal_end_at_once(tmp_path: Path, how: str, exit_code: int, says: str) -> None:
+    (tmp_path / "FORMAT").touch()  # or the directory would count as removed
+    command = [sys.executable, "-c", FAKE_NODE, how, str(tmp_path)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS, env=ENVIRONMENT)
     assert ended.returncode == exit_code, ended.stderr
     assert says in ended.stderr and "AttributeError" not in ended.stderr
 
