@@ -124,4 +124,4 @@ async def test_a_lower_replication_factor_does_not_remove_the_last_intact_replic
         await until(lambda: voters() == 2 or any(findings(cluster, name).findings for name in damaged), seconds=90)
         assert voters() == 3
         await cluster.start(intact)
-        assert await kv.get("key") == text
+        assert await kv.get("key", timeout=120) == text  # the removal takes the leadership from it until it times out

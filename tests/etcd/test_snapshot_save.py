@@ -20,6 +20,7 @@ from kvstore.testing.polling import eventually
 from tests.etcd.clients import GatewayClient, GrpcClient, Refused
 from tests.etcd.gateway_support import fetch
 from tests.etcd.servers import EtcdCluster, run_etcd
+from tests.etcd.test_failover import rest
 
 pytestmark = pytest.mark.slow
 needs_etcd = pytest.mark.skipif(not shutil.which("etcdutl"), reason="etcd is not installed")
@@ -139,6 +140,7 @@ def write(file, client):
 @needs_etcd
 def test_a_node_without_a_replica_saves_one_revision_across_changes(tmp_path):
     with EtcdCluster(3) as cluster:
+        rest(cluster, "PATCH", "settings", {"rebalance": False})  # or n4 would receive a replica
         cluster.add("n4")
         with GrpcClient(cluster.etcd_address("n1")) as writer, GrpcClient(cluster.etcd_address("n4")) as client:
             fill(writer, 12)
