@@ -75,7 +75,7 @@ class DefragJob:
                     mode, size = FILE_MODE, 0
                 self._copy(env, mode)
                 switch()
-                self._released_bytes = max(0, size - path.stat().st_size) if size else 0
+                self._released_bytes = max(0, size - path.stat().st_size)
         except KVError as error:
             self._error = error
         except (OSError, lmdb.Error) as error:

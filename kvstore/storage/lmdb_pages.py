@@ -86,12 +86,11 @@ class Root:
     leaf_pages: int
     overflow_pages: int
     page: int
+    padding: int  # the page size in the tree of free pages, and otherwise 0
 
     @property
     def pages(self) -> int:
         return self.branch_pages + self.leaf_pages + self.overflow_pages
-
-    padding: int  # the page size in the tree of free pages, and otherwise 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,6 +114,7 @@ async def test_a_restarted_node_is_another_incarnation_and_old_datagrams_of_it_a
         again = Node("n3", port=three.port, seeds=[one.address], secrets=(SECRET,), boots=2)
         try:
             await again.start()
+            await until(lambda: again.state("n2") == ALIVE)
             await until(lambda: all(node.driver.member(again.id).incarnation >= 2_000_000 for node in (one, two)))  # type: ignore[union-attr]
             # n2 may have passed on the new incarnation before n1 has heard from the new process itself.
             await until(lambda: numbers_seen(one).get(again.id, (0, 0))[0] == 2)
@@ -121,7 +122,7 @@ async def test_a_restarted_node_is_another_incarnation_and_old_datagrams_of_it_a
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as replayer:
                 for datagram in recorded:
                     replayer.sendto(datagram, ("127.0.0.1", one.port))
-                await until(lambda: one.driver.refused().get("replayed", 0) >= before + len(recorded))
+                await until(lambda: one.driver.refused().get("replayed", 0) == before + len(recorded))
             assert one.state("n3") == ALIVE
         finally:
             await again.stop()

@@ -253,16 +253,16 @@ async def _die_if_failed(node: Node) -> None:
     if not node.fatal.done():
         return
     error = node.fatal.result()
-    if not isinstance(error, StartRefused) and is_gone(node.config.data):
+    if isinstance(error, StartRefused):
+        await node.stop()
+        raise error
+    if is_gone(node.config.data):
         # A new start would form an empty cluster, so tell the supervisor not to try one.
         log.critical("%s: %s", node.config.data, REMOVED)
         logging.shutdown()
         os._exit(2)
     if isinstance(error, FileDamaged):
         return
-    if isinstance(error, StartRefused):
-        await node.stop()
-        raise error
     log.critical("fatal error, exiting", exc_info=None if explain_limit(error, node.config.data) else error)
     logging.shutdown()
     os._exit(1)

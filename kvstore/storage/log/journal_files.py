@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.base.damage import JOURNAL_FILE
-from kvstore.base.limits import KIB
+from kvstore.base.limits import KIB, MIB
 from kvstore.storage.errors import UNREADABLE, DirectoryLost
 from kvstore.storage.held_path import HeldPath
 from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_file, sync_path
@@ -18,7 +18,7 @@ from kvstore.system.private_files import FILE_MODE
 
 _PREFIX = "journal-"
 _COPY = "restored-segment"
-_COPY_BYTES = 1_024 * KIB
+_COPY_BYTES = MIB
 _PAGE_BYTES = 4 * KIB
 _PREFETCH_BYTES = 128 * KIB  # Linux's default readahead limit
 
