@@ -151,6 +151,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The lease does not exist: it has expired or was revoked.",
         hint="Grant a new lease, and write its keys again.",
     ),
+    "only_copy_damaged": replace(
+        CODES[Code.UNAVAILABLE],
+        meaning="The request needs a damaged record, and the shard has no other replica.",
+        hint="Run `kvctl doctor`: it names the damage, and says how to restore a backup.",
+    ),
     "invalid_resume_token": replace(
         CODES[Code.INVALID],
         meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
@@ -226,6 +231,12 @@ class Unavailable(KVError):
 
 class ReplicaStopped(Unavailable):
     """This node's replica cannot serve the read, but another one may. To clients it is a plain UNAVAILABLE."""
+
+
+class OnlyCopyDamaged(ReplicaStopped):
+    """No other replica can serve the request, so its caller is told at once. Background work keeps retrying."""
+
+    reason = "only_copy_damaged"
 
 
 class Timeout(KVError):
@@ -314,7 +325,7 @@ _BY_REASON = {
     (kind.code, kind.reason): kind
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
-        FenceLost, NoSpaceAlarm, CorruptAlarm,
+        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged,
     )
 }  # fmt: skip
 

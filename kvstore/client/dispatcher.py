@@ -494,7 +494,7 @@ class Dispatcher:
                 again.append(pending)  # its shard knows the outcome
                 continue
             applied = crowd == 0 and pending.mode == MUTATION
-            match judge(error.code, uncertain=pending.uncertain, crowd=crowd > 1, applied=applied):
+            match judge(error.code, reason=error.reason, uncertain=pending.uncertain, crowd=crowd > 1, applied=applied):
                 case Verdict.RAISE:
                     self.fail(pending, error)
                 case Verdict.RESTAMP:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from enum import Enum
 
-from kvstore.base.errors import CODES, Code, Invalid, KVError, Retry, Timeout, Unavailable, error_type
+from kvstore.base.errors import CODES, Code, Invalid, KVError, OnlyCopyDamaged, Retry, Timeout, Unavailable, error_type
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
@@ -36,7 +36,7 @@ class Verdict(Enum):
     DIVIDE = "divide"  # the frame was too large or had a bad operation: resend in smaller frames
 
 
-def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
+def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool, reason: str = "") -> Verdict:
     """Decide how to handle a rejection.
 
     `uncertain`: some attempt may have taken effect. `crowd`: a shared frame was rejected as a whole. `applied`: this
@@ -46,6 +46,8 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
     if known is None:
         return Verdict.RAISE  # a code of a newer server: its `definite` still counts
     info = CODES[known]
+    if reason == OnlyCopyDamaged.reason and not uncertain:
+        return Verdict.DIVIDE if crowd else Verdict.RAISE
     if known is Code.SESSION_EXPIRED and not uncertain:
         return Verdict.RESTAMP
     if known is Code.INVALID and applied:

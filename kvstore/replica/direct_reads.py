@@ -11,16 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.base.errors import Code, DamagedRecord, ReplicaStopped
+from kvstore.base.errors import DamagedRecord, OnlyCopyDamaged, ReplicaStopped
 from kvstore.replica.replica import Replica
-from kvstore.replica.requests import refusal
+from kvstore.storage.errors import FileDamaged
 from kvstore.wire.stream import Refused
 
 
 def refuse_damaged(replica: Replica, frame_id: int, error: DamagedRecord) -> Refused:
     """Report the damage, and refuse a frame that has had no effect."""
     replica.report_damage(error)
-    return refusal(frame_id, Code.UNAVAILABLE, _message(replica), definite=True)
+    told = _for_caller(replica, error)
+    return Refused(frame_id, 0, told.code, told.message, True, told.retry_after_ms, reason=told.reason)
 
 
 @contextmanager
@@ -37,11 +38,13 @@ def reading(replica: Replica) -> Iterator[None]:
     except DamagedRecord as error:
         if state is not None and replica.state is state and state.descriptor.version == version:
             replica.report_damage(error)
-        raise ReplicaStopped(_message(replica)) from None
+        raise _for_caller(replica, error) from None
 
 
-def _message(replica: Replica) -> str:
+def _for_caller(replica: Replica, error: DamagedRecord) -> ReplicaStopped:
     """The cause is left out: it may quote a key that the caller has no access to."""
-    if replica.is_only_voter:
-        return f"the only copy of shard {replica.group} is damaged; run `kvctl doctor`"
-    return f"this node's copy of shard {replica.group} is damaged; try another node, or run `kvctl doctor`"
+    group = replica.group
+    if not replica.is_only_voter:
+        return ReplicaStopped(f"this node's copy of shard {group} is damaged; try another node, or run `kvctl doctor`")
+    kind = ReplicaStopped if isinstance(error, FileDamaged) else OnlyCopyDamaged  # a rewrite may recover the record
+    return kind(f"the only copy of shard {group} is damaged; run `kvctl doctor`")

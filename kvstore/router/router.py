@@ -21,6 +21,7 @@ from kvstore.base.errors import (
     KVError,
     Locked,
     NotFound,
+    OnlyCopyDamaged,
     Retry,
     SessionExpired,
     StaleRoute,
@@ -250,7 +251,8 @@ class ShardRouter:
                 unknown = unknown or not error.definite
                 repeatable = isinstance(frame, Read) or bool(frame.session)
                 waits = isinstance(error, Locked) and not isinstance(first, Prepare)  # that could deadlock
-                if not waits and not may_retry(error.code, definite=error.definite, repeatable=repeatable):
+                retries = waits or may_retry(error.code, definite=error.definite, repeatable=repeatable)
+                if not retries or isinstance(error, OnlyCopyDamaged):
                     break
             await asyncio.sleep(min(pause * self.environment.rng.uniform(0.5, 1.0), max(0.0, deadline - loop.time())))
             pause = min(2 * pause, RETRY_SECONDS_MAX)

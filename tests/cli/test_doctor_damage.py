@@ -1,5 +1,7 @@
 """What kvctl doctor says about damaged disks and the scrub."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvstore.base.damage import STATE_FILE, Repair
@@ -66,6 +68,7 @@ def test_the_only_copy_is_restored_and_never_removed():
     found = seen(nodes=1)
     stopped = {"id": 2, "problem": "damaged data on disk", "role": "failed"}
     found.statuses = {"n1": {"shards": [stopped], "disk": disk(damage("no_copy", detail="a\x1b[2J\nb"))}}
+    found.observed.shards[0] = replace(found.observed.shards[0], trouble=Trouble.LEADERLESS)
     assert [check for check, level in checks(found) if level == BAD] == ["damage"]
     finding = only("damage", found)
     assert any(step.startswith("kvctl restore BACKUP --only default --as") for step in finding.next)

@@ -46,7 +46,7 @@ assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 
 
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _SINGLE_KEYS = object()  # marks the batches that need no task on the leader
-_CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
+_CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull, errors.OnlyCopyDamaged})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
 
 Finish = Callable[[Call, Any], Any]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.api.etcd.rpc import RpcError, Status
-from kvstore.base.errors import Code, CorruptAlarm, KeyspaceSuspended, KVError, LeaseNotFound
+from kvstore.base.errors import Code, CorruptAlarm, KeyspaceSuspended, KVError, LeaseNotFound, OnlyCopyDamaged
 from kvstore.operations import Failure
 from kvstore.operations import etcd as etcd_operations
 
@@ -56,6 +56,7 @@ _BY_REASON = {
     etcd_operations.KEY_NOT_FOUND: KEY_NOT_FOUND,
     LeaseNotFound.reason: LEASE_NOT_FOUND,
     CorruptAlarm.reason: CORRUPT,
+    OnlyCopyDamaged.reason: EtcdError(Status.DATA_LOSS, "kvstore: the only replica is damaged; run `kvctl doctor`"),
     KeyspaceSuspended.reason: EtcdError(Status.PERMISSION_DENIED, "kvstore: the keyspace is suspended"),
 }
 _BY_CODE: dict[int, EtcdError] = {

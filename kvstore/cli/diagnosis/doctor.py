@@ -132,6 +132,7 @@ def _without_quorum(observed: Observed) -> list[ShardSeen]:
 def _leaders(evidence: Evidence) -> Iterator[Finding]:
     observed = evidence.observed
     stuck = {shard.id for shard in _without_quorum(observed)} | doctor_damage.stopped_shards(evidence).keys()
+    stuck |= doctor_damage.only_copies(evidence)
     shards = [shard for shard in observed.shards if shard.trouble == Trouble.LEADERLESS and shard.id not in stuck]
     if shards:
         yield Finding(

@@ -39,6 +39,12 @@ def unrepaired(evidence: Evidence) -> Iterator[Finding]:
             )
 
 
+def only_copies(evidence: Evidence) -> set[int]:
+    """The shards whose only replica is damaged."""
+    findings = [one for disk in _disks(evidence).values() for one in disk["findings"]]
+    return {one["shard"] for one in findings if one["repair"] == Repair.NO_COPY}
+
+
 def _wait_steps(name: str) -> list[str]:
     return [
         "kvctl doctor  # the repair is automatic once an intact replica leads, and the other nodes are up",
