@@ -120,6 +120,10 @@ class Rebuild(Struct):
     allowed: bool
 
 
+class Verified(Struct):
+    intact: bool
+
+
 class Barred(Struct):
     taken_in: bool
 
@@ -152,6 +156,8 @@ def check_consistency(*, shard: int) -> Document: ...
 def allow_rebuild(*, shard: int, replica: int) -> Rebuild: ...
 @operation(1.0, effect=False)
 def has_damage(*, shard: int) -> Damage: ...
+@operation(HASH_SECONDS_MAX, effect=False)
+def verify_copy(*, node: str, shard: int) -> Verified: ...
 @operation(POLL_SECONDS + 3.0)
 def hash_start(*, node: str, shard: int, check: str, after: int | None, scheme: int) -> Position: ...
 @operation(POLL_SECONDS + 3.0, effect=False)

@@ -20,6 +20,7 @@ from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess, catch_up_meta
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
+from kvstore.admin.removal import RemovalCheck
 from kvstore.admin.replacement import ReplacementAdmin
 from kvstore.base.errors import (
     Conflict,
@@ -82,8 +83,10 @@ class MembershipAdmin:
             removing=self._removing,
             join=self._join_here,
         )
+        self._removal = RemovalCheck(host, router, peers)
         self.handlers = [
             *replacement.handlers,
+            *self._removal.handlers,
             calls.admit.handled_by(self._admit),
             calls.join.handled_by(self._join_here),
             calls.remove_node.handled_by(self._remove_node_here),
@@ -93,11 +96,14 @@ class MembershipAdmin:
     # -- on any node -------------------------------------------------------------------------------------------------
 
     async def members(self) -> list[dict[str, Any]]:
-        """List the members. A node without the records fetches them, and falls back to its last copy."""
+        return [asdict(row) for row in await self._current_rows()]
+
+    async def _current_rows(self) -> list[MemberStatus]:
+        """A node without the records fetches them, and falls back to its last copy."""
         records = self._node.local_records()
         if records is None:
             records = await self._fetch_records()
-        return [asdict(row) for row in self._member_rows(records)]
+        return self._member_rows(records)
 
     def member_counts(self) -> dict[str, float]:
         """Count members by state for metrics, using only local information."""
@@ -125,11 +131,17 @@ class MembershipAdmin:
 
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """Remove a member permanently. `node_id` guards against the name having passed to another node."""
+        rows = await self._current_rows()
+        leaving = [row.name for row in rows if row.name == name and node_id in (None, row.node_id)]
+        await self._removal.require_other_copies(leaving, rows)
         return await self._node.at_leader(META_SHARD, calls.remove_node(name=name, node_id=node_id))
 
     async def remove_host(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """Remove all members of a host permanently. `node_id`, of any of them, guards against a replaced host."""
         self._placement.require_hosts()
+        rows = await self._current_rows()
+        leaving = [row.name for row in rows if (row.labels.get("host") or row.name) == name]
+        await self._removal.require_other_copies(leaving, rows)
         return await self._node.at_leader(META_SHARD, calls.remove_host(name=name, node_id=node_id))
 
     def _member_rows(self, records: Records | None) -> list[MemberStatus]:

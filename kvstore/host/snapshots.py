@@ -141,28 +141,30 @@ class Snapshots:
         self._refused.pop(key, None)
         self._tasks.spawn(self._bring_up(replica, message, node, reader))
 
-    async def verify(self, leader: Replica) -> bool:
+    async def verify(self, replica: Replica) -> bool:
         """Read what a snapshot would send. Return whether that was possible, and it is intact.
 
         A large shard can outlast its caller's timeout. The reading then continues, and a retry takes its result.
         """
-        reading = self._verifying.get(leader)
+        reading = self._verifying.get(replica)
         if reading is None:
-            reading = self._verifying[leader] = self._tasks.spawn(self._read_all(leader))
+            reading = self._verifying[replica] = self._tasks.spawn(self._read_all(replica))
             loop = asyncio.get_running_loop()
-            reading.add_done_callback(lambda done: loop.call_later(VERIFIED_SECONDS, self._forget, leader, done))
+            reading.add_done_callback(lambda done: loop.call_later(VERIFIED_SECONDS, self._forget, replica, done))
         await asyncio.wait([reading])  # which a cancelled caller leaves running
-        self._forget(leader, reading)
+        self._forget(replica, reading)
         return not reading.cancelled() and reading.result()
 
-    def _forget(self, leader: Replica, reading: asyncio.Task[bool]) -> None:
-        if self._verifying.get(leader) is reading:
-            del self._verifying[leader]
+    def _forget(self, replica: Replica, reading: asyncio.Task[bool]) -> None:
+        if self._verifying.get(replica) is reading:
+            del self._verifying[replica]
 
     async def _read_all(self, replica: Replica) -> bool:
-        while replica.is_leader and replica.state is not None and self.core.replicas.get(replica.group) is replica:
+        while not replica.failed and replica.state is not None and self.core.replicas.get(replica.group) is replica:
             if (reader := self._open(replica, replica.state)) is not None:
                 break
+            if replica.has_damage:
+                return False
             await asyncio.sleep(self.environment.config.tick_ms / 1_000)
         else:
             return False

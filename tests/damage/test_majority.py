@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from kvstore.base.errors import Conflict
+from kvstore.base.errors import Conflict, Invalid
 from kvstore.base.limits import KIB
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -125,3 +125,28 @@ async def test_a_lower_replication_factor_does_not_remove_the_last_intact_replic
         assert voters() == 3
         await cluster.start(intact)
         assert await kv.get("key", timeout=120) == text  # the removal takes the leadership from it until it times out
+
+
+@pytest.mark.parametrize("way", ["remove_node", "remove_host"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_node_with_the_last_intact_replica_is_removed_only_after_the_repair(role, way):
+    async with holding_a_key(3) as (cluster, kv, names, text):
+        intact, *damaged = names if role == "leader" else reversed(names)
+        repairs = {name: cluster.nodes[name].host.repairs for name in damaged}
+        asks = {name: one.ask_leader for name, one in repairs.items()}
+        for name in damaged:
+            repairs[name].ask_leader = lambda _: None  # so that no repair comes first
+            flip(cluster.folder / name, text)
+        remove = getattr(cluster.nodes[damaged[0]].admin, way)
+        with pytest.raises(Conflict, match="other copies of shard 2 are damaged"):
+            await remove(intact)
+        for name in damaged:
+            repairs[name].ask_leader = asks[name]
+        await repaired(cluster, damaged, meanwhile=lambda: not cluster.nodes[intact].fatal.done())
+
+        async def is_removed():
+            with contextlib.suppress(Invalid):  # the placement driver may not have heard of the last repair yet
+                return await remove(intact)
+
+        await until(is_removed)
+        assert await kv.get("key") == text
