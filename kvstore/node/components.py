@@ -41,6 +41,7 @@ class NodeStores:
     rewrites: Sequence[Rewrite] = ()
     format_damage: str = ""  # what was wrong with FORMAT, which has been written again
     file_watch: FileWatch | None = None
+    exclude_earlier_releases: Callable[[], None] = lambda: None
 
 
 class MemberStore(Protocol):

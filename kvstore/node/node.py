@@ -416,6 +416,7 @@ class Node:
             directory.rewrites,
             directory.format_damage,
             file_watch,
+            directory.exclude_earlier_releases,
         )
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:
@@ -492,6 +493,13 @@ class Node:
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.disk_health = load_health(stores.health_file, self.clock.wall_ms)
         add_rewrites(environment.disk_health, stores.rewrites)
+
+        def forbid_downgrade_if_damaged() -> None:
+            if environment.disk_health.unrepaired():
+                stores.exclude_earlier_releases()
+
+        forbid_downgrade_if_damaged()
+        self.exits.callback(forbid_downgrade_if_damaged)
         return environment
 
     def _make_router(

@@ -188,6 +188,15 @@ class DataDirectory:
         if self._version < version:
             self._set_format(version)
 
+    def exclude_earlier_releases(self) -> None:
+        """For files with unrepaired damage, whose missing records a release without an inventory would take for absent
+        keys. Call it while the stores are open, so that their inventories are up to date."""
+        try:
+            if self.is_shared:
+                self._set_format(_FORMAT_FROM[Feature.INVENTORY])
+        except OSError as error:
+            logger.error("%s is damaged: do not downgrade this node; can't write %s: %s", self.path, FORMAT, error)
+
     def _set_format(self, version: int) -> None:
         """Writes even an unchanged format, so that a node detects an unwritable disk before it opens its stores."""
         if self._version > FORMAT_VERSION_RUNNING:

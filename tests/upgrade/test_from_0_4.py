@@ -18,6 +18,7 @@ from kvstore.testing.polling import until
 from kvstore.workflows import Worker, Workflows
 from tests.backup import programs
 from tests.backup.programs import kvctl
+from tests.damage.disks import flip, marker
 from tests.upgrade import limited_workflow
 from tests.upgrade.programs import RELEASE_0_4
 from tests.upgrade.test_from_0_3 import NEWER, directory_format, released_client, released_cluster
@@ -81,6 +82,43 @@ async def test_rolling_upgrade_with_a_rollback(tmp_path):
             await node.start()
             assert await node.ended(60) != 0
             assert refusal in node.log.read_text()
+
+
+async def test_a_node_that_lacks_records_cannot_be_downgraded(tmp_path):
+    cluster, old = released_cluster(tmp_path, 3, RELEASE_0_4)
+    async with cluster, cluster.client(timeout=30) as kv:
+        await until(lambda: risen(cluster, "0.4.0"))
+        await kv.put_many(values(0, 0, 500) | {b"data/0275+": (text := marker())})
+        await kvctl(cluster.endpoints, "check")  # every replica has applied it
+        await replace_program(cluster, "n3", {})
+        await check_protected(cluster, "n3")
+        await kvctl(cluster.endpoints, "defrag", "n3")  # which flushes
+        for name in cluster.nodes:
+            await cluster[name].stop()
+        flip(tmp_path / "n3", text)
+        await cluster["n3"].start()
+
+        async def has_found_it():
+            await cluster.get("n3", "/v1/kv/default/data%2F0275%2B?consistency=stale&timeout_ms=200")
+            return ((await cluster.get("n3", "/v1/status")) or {}).get("disk", {}).get("findings")
+
+        await until(has_found_it)
+        await cluster["n3"].stop()
+        cluster["n3"].surroundings = old
+        await cluster["n3"].start()
+        assert await cluster["n3"].ended(60) != 0
+        assert f"has format {FORMAT_VERSION}" in cluster["n3"].log.read_text()
+
+        cluster["n3"].surroundings = {}
+        for node in cluster.nodes.values():
+            await node.start()
+        await cluster.wait_ready()
+
+        async def is_repaired():
+            return all(one["repaired_ms"] for one in (await cluster.get("n3", "/v1/status"))["disk"]["findings"])
+
+        await until(is_repaired, seconds=60)
+        assert await kv.get("data/0275+") == text
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
