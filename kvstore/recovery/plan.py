@@ -104,6 +104,7 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
     )
     if uncovered := _uncovered(plan, surveys):
         reasons += _only_corrupt(sorted(set(groups) - {shard.group for shard in shards}), surveys) + uncovered
+    reasons += _removed(plan, surveys)
     if reasons:
         raise NoPlan(reasons)
     repairs, findings = find_repairs({shard.group: shard.keeper for shard in shards}, surveys)
@@ -148,6 +149,17 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
         corrupt=corrupt,
         missed=max([0, *(held[node].commit - end for node in corrupt)]),
     )
+
+
+def _removed(plan: Plan, surveys: Sequence[NodeSurvey]) -> list[str]:
+    """A node that the kept records list as removed would exit, and take its replicas with it."""
+    keeper = next((shard.keeper for shard in plan.shards if shard.group == META_SHARD), "")
+    removed = {node for one in surveys if one.records and keeper in ("", one.node) for node in one.records.removed}
+    return [
+        f"{one.name} was removed from the cluster and cannot run again: plan without its survey"
+        for one in surveys
+        if one.node in removed
+    ]
 
 
 def _only_corrupt(groups: Sequence[int], surveys: Sequence[NodeSurvey]) -> list[str]:

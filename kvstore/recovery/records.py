@@ -39,6 +39,7 @@ class RecordsSeen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     keyspaces: dict[str, int]
     policy: PolicySeen
+    removed: tuple[str, ...] = ()  # node ids
 
 
 class RecordRepairs:

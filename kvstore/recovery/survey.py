@@ -22,6 +22,7 @@ from kvstore.base.limits import LMDB_MAP_BYTES, MIB
 from kvstore.base.shards import ShardDescriptor
 from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces, take_next_number
+from kvstore.meta.members import read_records
 from kvstore.meta.policy import Policy, read_policy
 from kvstore.meta.shard_ids import take_next
 from kvstore.recovery.ownership import keeping_owner
@@ -185,7 +186,8 @@ def _replay(node: StoppedNode, replicas: list[ReplicaSurvey]) -> tuple[list[Repl
         # The plan reports a shard whose references are missing as unchecked.
         with contextlib.suppress(DamagedRecord, AssertionError), replayed(node.state, replica.group, log) as state:
             if replica.group == META_SHARD:
-                records = RecordsSeen(numbers_of(read_keyspaces(state)), PolicySeen.of(read_policy(state)))
+                removed = tuple(read_records(state).removed)
+                records = RecordsSeen(numbers_of(read_keyspaces(state)), PolicySeen.of(read_policy(state)), removed)
                 continue
             share = room // min(REFERENCES_SHARES, len(replicas) - at)
             references = references_of(state, node.state, entries_after(log, 0), bytes_max=share)
