@@ -77,9 +77,20 @@ class NodeStatus:
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
             "inconsistent_shards": self._consistency.findings(),
+            "incomplete_keyspaces": self._incomplete_keyspaces(),
             "recovery_reports": self._recovery_reports.summaries(),
             "shards": [self._replica_status(replica) for replica in self._host.core.replicas.values()],
         }
+
+    def _incomplete_keyspaces(self) -> list[str]:
+        """Those with keys for which this node knows no replica on a live node. No node may report that shard at all."""
+        routing = self._router.routing()
+        alive = dict(routing.nodes)
+        reached: dict[int, bytes | None] = dict.fromkeys(routing.keyspaces.values(), b"")  # None: the last key
+        for route in routing.routes:  # in key order
+            if reached.get(route.keyspace) == route.start and any(name in alive for name, _, _ in route.replicas):
+                reached[route.keyspace] = route.end or None
+        return sorted(name for name, number in routing.keyspaces.items() if reached[number] is not None)
 
     def _replica_status(self, replica: Replica) -> dict[str, Any]:
         raw = replica.raw

@@ -6,7 +6,7 @@ Invariant: missing fields are tolerated, because nodes may run different version
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -72,6 +72,12 @@ def node_view(status: Mapping[str, Any], *, name: str, address: str) -> NodeView
         replicas=dict(sorted(replicas.items())),
         raw=status,
     )
+
+
+def incomplete_keyspaces(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
+    """The keyspaces that every node reports as incomplete. One node's routes may only be late."""
+    reports = [set(status["incomplete_keyspaces"]) for status in statuses if "incomplete_keyspaces" in status]
+    return sorted(set.intersection(*reports)) if reports else []
 
 
 @dataclass(frozen=True, slots=True)

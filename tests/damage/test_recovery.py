@@ -194,3 +194,34 @@ def test_damaged_pages_are_found_without_changing_them(tmp_path, monkeypatch):
         with cluster.sync_client(timeout=30) as kv:
             assert {item.key: item.value for item in kv.scan()} == data
         wait_replicated(cluster, "n2")
+
+
+def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(tmp_path):
+    with ThreadedCluster(3, data=tmp_path, **SETTINGS) as cluster:
+        wait_members(cluster, 3)
+        rest(cluster, "n1", "PUT", "keyspaces/single", {"replication_factor": 1})
+        shard = eventually(lambda: on_loop(cluster, single_replica))
+        (holder,) = (name for name, node in cluster.nodes.items() if shard in node.host.core.replicas)
+        others = sorted(set(NAMES) - {holder})
+        cluster.stop(holder)
+        ctl = Kvctl(",".join(map(cluster.address, others)))
+        eventually(lambda: "alive" not in [one["state"] for one in ctl.json("members") if one["name"] == holder])
+        ctl("node", "remove", holder, "--yes")
+        eventually(lambda: "without a running replica: keyspace single" in ctl("status").stderr)
+        for name in others:
+            cluster.stop(name)
+
+        files, _ = surveyed(tmp_path)
+        refusal = kvctl("recover", "plan", *files, "--out", str(tmp_path / "plan.json"), exit_code=1).stderr
+        assert f"{holder} was removed from the cluster" in refusal
+
+        for name in others:  # which now know no route to the shard
+            cluster.start(name)
+        eventually(lambda: all(one["leader"] for one in ctl.json("status")["shards"]))
+        assert ctl.json("status")["healthy"] is False
+        assert "some keys of keyspace single have no replica" in ctl("doctor", exit_code=1).stdout
+
+
+async def single_replica(local):
+    groups = [group for node in local.nodes.values() for group in node.host.core.replicas if group > SHARD]
+    return groups[0] if len(groups) == 1 else None

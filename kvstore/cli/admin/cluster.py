@@ -18,7 +18,7 @@ import click
 
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.admin.placement import can_stop, drain, host_option, path_of, scatter, undrain
-from kvstore.cli.cluster_status import NodeView, ShardView, node_view, shard_views
+from kvstore.cli.cluster_status import NodeView, ShardView, incomplete_keyspaces, node_view, shard_views
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, UNASKED, UP, Reached, reach_all
@@ -29,6 +29,7 @@ from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
 CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
+REMOVAL_SECONDS = 3_600.0  # the other copies of the node's replicas are read first
 ID_DIGITS = 8  # as the log shows them
 MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for
 MEMBERS_COLUMNS = 115
@@ -54,7 +55,8 @@ async def status(target: Target) -> None:
         shards = await _with_unasked_leaders(rest, views)
     all_up = all(one.state in (UP, UNASKED) for one in reached)
     damaged = [view.name for view in views if view.awaits_repair]
-    healthy = all_up and not damaged and bool(shards) and all(shard.leader for shard in shards)
+    incomplete = incomplete_keyspaces(view.raw for view in views)
+    healthy = all_up and not (damaged or incomplete) and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
             {
@@ -80,6 +82,8 @@ async def status(target: Target) -> None:
         note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
     if orphans:
         note(f"without a leader: shard {', '.join(orphans)}")
+    if incomplete:
+        note(f"keys without a running replica: keyspace {', '.join(incomplete)}; run kvctl doctor")
     if healthy:
         note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
 
@@ -419,11 +423,14 @@ async def node_remove(target: Target, name: str, host: bool, yes: bool) -> None:
 
     A running node shuts down when it is removed, so drain it first. Its replicas are rebuilt on other members, if any
     are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
+
+    If it runs and still has replicas, another copy of each is first read to the end, to rule out damage.
     """
     path = path_of(name, host=host)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         # Pin the node id, so that a delayed request cannot remove a new node with the same name.
         members = _list(await rest.get("/v1/members"), "members")
+    async with target.rest(seconds=REMOVAL_SECONDS) as rest:
         if host:
             rows = [row for row in members if ((row.get("labels") or {}).get("host") or row.get("name")) == name]
             ids = [str(row["node_id"]) for row in rows][:1]

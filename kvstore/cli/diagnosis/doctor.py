@@ -23,6 +23,7 @@ from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
 from kvstore.cli import failure
+from kvstore.cli.cluster_status import incomplete_keyspaces
 from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather, shards_text
@@ -65,6 +66,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
     """Run all checks and return the findings, most severe first."""
     checks = (
         _quorums,
+        _without_replicas,
         doctor_damage.quorums,
         _leaders,
         _cut_off,
@@ -117,6 +119,22 @@ def _quorums(evidence: Evidence) -> Iterator[Finding]:
                 f"start {'one' if needed == 1 else needed} of {', '.join(down)} again (systemctl start kvstore)",
                 "only if those disks are permanently lost: kvctl restore --help; without a backup, kvctl recover "
                 "--help",
+            ],
+        )
+
+
+def _without_replicas(evidence: Evidence) -> Iterator[Finding]:
+    """Shards that no running node remembers, so that no other check sees them."""
+    explained = {shard.keyspace for shard in _without_quorum(evidence.observed)}
+    if names := [name for name in incomplete_keyspaces(evidence.statuses.values()) if name not in explained]:
+        yield Finding(
+            check="no_replica",
+            level=BAD,
+            what=f"some keys of keyspace {listing(names)} have no replica on any running node",
+            why="unless the keyspace is just being created, a shard has replicas only on stopped or removed nodes",
+            next=[
+                "kvctl members  # start the nodes that are down",
+                "only if those disks are permanently lost: delete the keyspace, and kvctl restore BACKUP --only NAME",
             ],
         )
 
