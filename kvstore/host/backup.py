@@ -66,6 +66,7 @@ class ShardBackup:
         try:
             yield
         except DamagedRecord as error:
+            self._replica.backup_failed |= isinstance(self._source, PieceSource)
             self._owner.on_damage(self._replica, error)
             raise
 
@@ -116,14 +117,14 @@ class ShardBackups:
     async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
         """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""
-        async with self._opening(shard) as (replica, barrier):
+        async with self._opening(shard, is_increment=False) as (replica, barrier):
             return ShardBackup(self, replica, await self._flushed(replica, barrier, start, end))
 
     async def open_increment(
         self, shard: int, start: bytes, end: bytes, *, since: int, revision: int, pin: bytes
     ) -> ShardBackup:
         """Likewise for the changes between two cuts, of which the earlier has `pin`. The range may end earlier."""
-        async with self._opening(shard) as (replica, _):
+        async with self._opening(shard, is_increment=True) as (replica, _):
             await self._between_deletions(replica)
             state, store = replica.state, self.environment.state_store
             if not self._lives(replica) or replica.installing or state is None or state.merging is not None:
@@ -141,9 +142,12 @@ class ShardBackups:
         return backup
 
     @asynccontextmanager
-    async def _opening(self, shard: int) -> AsyncIterator[tuple[Replica, int]]:
+    async def _opening(self, shard: int, *, is_increment: bool) -> AsyncIterator[tuple[Replica, int]]:
         """Take a slot, which the block keeps unless it fails, and yield the replica and its `_barrier`."""
         replica, keyspace = self._replica(shard)
+        # The damage may lie in history, and the other replicas may be damaged too. So a full backup gets one attempt.
+        if replica.has_damage and (is_increment or replica.backup_failed) and not replica.is_only_voter:
+            raise ReplicaStopped("the replica is damaged")
         if not self._open.allows(keyspace):
             self.environment.metrics.keyspace_shed[keyspace] += 1
             raise ShareExceeded("this node is already running as many backups of the keyspace as it can")
@@ -180,8 +184,6 @@ class ShardBackups:
         state = replica.state
         if not self._lives(replica) or state is None:
             raise ReplicaStopped("the replica is stopped or still catching up")
-        if replica.has_damage and not replica.is_only_voter:  # a last copy's damage may lie outside the backup
-            raise ReplicaStopped("the replica is damaged")
 
         version = state.descriptor.version
 

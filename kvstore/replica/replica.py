@@ -71,10 +71,10 @@ class Replica:
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
-        "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group", "has_damage", "healing",
-        "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer", "node_of", "on_empty_entry",
-        "operations_read", "peers_gone", "proposals", "raw", "reads", "removed", "removed_at_ms", "replica_id",
-        "settled_as", "splits", "stamps", "starting", "state", "witness",
+        "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
+        "has_damage", "healing", "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer",
+        "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads", "removed",
+        "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -111,6 +111,7 @@ class Replica:
         self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
         self.witness = False  # stopped, but its Raft core runs on
         self.has_damage = False  # it may still run, but reads go elsewhere unless it leads; see host/repair
+        self.backup_failed = False  # a backup has met that damage
         self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
@@ -511,7 +512,7 @@ class Replica:
         self.note_held(False)
         self.lock_waits.end_all()
         self.state = state
-        self.has_damage = False
+        self.has_damage = self.backup_failed = False
         self.note_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
         self.lease_clock = LeaseClock(state, self.environment)

@@ -97,7 +97,7 @@ class DefragJob:
         with suppress(FileDamaged):
             if not damaged_records(path, self._layout, shared=False):
                 return
-        raise CopyDamaged(f"the copy of {self._folder / DATA_FILE} is damaged and was discarded; see `kvctl doctor`")
+        raise CopyDamaged(f"{self._folder / DATA_FILE} or its copy is damaged, so the file stays; see `kvctl doctor`")
 
     # -- event loop
 

@@ -46,6 +46,7 @@ renewal_backlog {"shard":2} {}
 check_consistency {"shard":2} {"status":"consistent"}
 allow_rebuild {"shard":2,"replica":3} {"allowed":true}
 has_damage {"shard":2} {"damaged":true}
+verify_copy {"node":"i","shard":2} {"intact":true}
 hash_start {"node":"i","shard":2,"check":"c","after":null,"scheme":1} {"applied_index":9,"applied_term":1,"term":2}
 hash_poll {"node":"i","shard":2,"check":"c"} {"index":9,"hash":null,"corrupt":false}
 hash_finish {"node":"i","shard":2,"check":"c","report":VERDICT} {}

@@ -76,6 +76,13 @@ def test_the_only_copy_is_restored_and_never_removed():
     assert finding.why.endswith(r"a\x1b[2J\nb")
 
 
+def test_a_shard_that_is_damaged_everywhere_is_not_promised_a_repair():
+    found = seen(**{name: disk(damage("waiting")) for name in ("n1", "n2", "n3")})
+    steps = [one.next for one in diagnose(found) if one.check == "damage"]
+    assert len(steps) == 3
+    assert all("all replicas of shard 2 are damaged" in one[0] and one[1].startswith("kvctl backup") for one in steps)
+
+
 def test_two_damaged_replicas_stop_their_shard():
     found = seen(n1=disk(damage("waiting")), n2=disk(damage("waiting"), damage("waiting", 3)))
     assert checks(found) == [("damaged_quorum", BAD), ("damage", BAD), ("damage", BAD)]

@@ -20,11 +20,12 @@ from kvstore.base.errors import NotFound
 from kvstore.cli.backups.backup_snapshots import BackupSnapshots
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import parse_routes
+from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.archive.test_follow_command import follow  # noqa: F401
 from tests.backup.test_cluster import records_of
-from tests.cli.conftest import Kvctl, endpoints_of
-from tests.damage.disks import Damage, follower, marker, new_keyspace, rest, shard_of
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, wait_members
+from tests.damage.disks import SETTINGS, Damage, flip, flush, follower, marker, new_keyspace, rest, shard_of
 from tests.etcd.clients import GrpcClient
 from tests.etcd.test_snapshot_save import save
 
@@ -202,3 +203,27 @@ def test_an_etcd_snapshot_begins_again_if_the_replica_that_it_relays_fails(clust
         preferred.append(source)
         with restarting_in_a_stream(cluster, source, monkeypatch):
             assert save(client) == expected
+
+
+@pytest.mark.parametrize("reachable", ["all nodes", "one node"])
+def test_a_backup_comes_from_a_replica_with_damaged_history_if_the_others_have_damaged_keys(
+    tmp_path, monkeypatch, reachable
+):
+    with ThreadedCluster(3, **SETTINGS) as cluster, cluster.sync_client(timeout=30) as kv:
+        wait_members(cluster, 3)
+        data = sample()
+        kv.put(b"0000", old := marker())
+        kv.put_many(data)
+        flush(cluster, 2)
+        for name, text in (("n1", data[LAST]), ("n2", data[b"0001"]), ("n3", old)):
+            flip(cluster.folder / name, text)
+        on_loop(cluster, scrub)
+        eventually(lambda: all(node.host.core.replicas[2].has_damage for node in cluster.nodes.values()))
+        if reachable == "one node":
+            monkeypatch.setattr(Rest, "url", lambda self, _: f"http://{cluster.address('n1')}")
+        assert backed_up(f"http://{cluster.address('n1')}", "default", tmp_path / "backup") == data
+
+
+async def scrub(local):
+    for node in local.nodes.values():
+        node.host.repairs.on_damage()

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvstore.base.damage import NO_SHARD, Repair
+from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.damage_text import is_current, place_text, repair_text, unrepaired_shards
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.diagnosis.evidence import BAD, NAMED_MAX, REMARK, WARNING, Evidence, Finding, shards_text
@@ -26,10 +26,18 @@ def _disks(evidence: Evidence) -> dict[str, Mapping[str, Any]]:
 
 def unrepaired(evidence: Evidence) -> Iterator[Finding]:
     """One finding for each node, file and state of repair."""
+    everywhere = _damaged_everywhere(evidence)
     for name, disk in _disks(evidence).items():
         for found in _grouped([one for one in disk["findings"] if not one["repaired_ms"]]):
             first = found[0]
-            steps = _restore_steps(evidence, name, found) if first["repair"] == Repair.NO_COPY else _wait_steps(name)
+            if first["repair"] == Repair.NO_COPY:
+                steps = _restore_steps(evidence, found, f"keep the data directory of {name}: it is the only copy", name)
+            elif hopeless := [one for one in found if one["shard"] in everywhere]:
+                shards = shards_text([one["shard"] for one in hopeless])
+                keep = f"keep every data directory: all replicas of {shards} are damaged, so none can be rebuilt"
+                steps = _restore_steps(evidence, hopeless, keep, name)
+            else:
+                steps = _wait_steps(name)
             yield Finding(
                 check="damage",
                 level=BAD,
@@ -45,6 +53,17 @@ def only_copies(evidence: Evidence) -> set[int]:
     return {one["shard"] for one in findings if one["repair"] == Repair.NO_COPY}
 
 
+def _damaged_everywhere(evidence: Evidence) -> set[int]:
+    waiting = {
+        (name, one["shard"])
+        for name, disk in _disks(evidence).items()
+        for one in disk["findings"]
+        if one["repair"] == Repair.WAITING and one["file"] == STATE_FILE
+    }
+    shards = [shard for shard in evidence.observed.shards if shard.voters]
+    return {shard.id for shard in shards if all((name, shard.id) in waiting for name in shard.voters)}
+
+
 def _wait_steps(name: str) -> list[str]:
     return [
         "kvctl doctor  # the repair is automatic once an intact replica leads, and the other nodes are up",
@@ -52,11 +71,11 @@ def _wait_steps(name: str) -> list[str]:
     ]
 
 
-def _restore_steps(evidence: Evidence, name: str, found: Sequence[Damage]) -> list[str]:
+def _restore_steps(evidence: Evidence, found: Sequence[Damage], keep: str, name: str) -> list[str]:
     damaged = {one["shard"] for one in found}
     keyspaces = sorted({shard.keyspace for shard in evidence.observed.shards if shard.id in damaged})
     steps = [
-        f"keep the data directory of {name}: it is the only copy",
+        keep,
         "kvctl backup NEW  # if it succeeds, no current key is damaged, and restoring it loses nothing",
         f"if the disk could not be read for a while, restart {name}: it then reads the lost records again",
         "kvctl restore BACKUP  # a backup or an archive, into a new cluster on a good disk",
