@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
+from functools import partial
 
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid
+from kvstore.base.errors import Conflict, Invalid, Timeout, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -150,3 +151,27 @@ async def test_a_node_with_the_last_intact_replica_is_removed_only_after_the_rep
 
         await until(is_removed)
         assert await kv.get("key") == text
+
+
+@pytest.mark.parametrize("halves", ["llr", "lrr", "rrl"])
+async def test_a_merge_leaves_an_intact_replica(halves):
+    """Every node has damage in one half, but each half has an intact replica."""
+    async with LocalCluster(nodes=3, **SETTINGS) as cluster, cluster.client(timeout=60) as kv:
+        admin = cluster.nodes["n1"].admin
+        await admin.placement.set_settings({"rebalance": False})
+        child = (await admin.split(SHARD, b"m"))["child"]
+        data = {f"{half}{name}".encode(): marker() for half, name in zip(halves, cluster.nodes, strict=True)}
+        await kv.put_many(data)
+        for shard in (SHARD, child):
+            await until(partial(is_flushed, cluster, shard))
+        for name, text in zip(cluster.nodes, data.values(), strict=True):
+            flip(cluster.folder / name, text)
+
+        async def is_merged():
+            with contextlib.suppress(Unavailable, Conflict, Timeout):
+                await admin.merge(SHARD, child)
+            states = [replica.state for name in cluster.nodes if (replica := replica_on(cluster, name))]
+            return any(state and state.absorbed for state in states)
+
+        await until(is_merged, seconds=120)
+        assert {item.key: item.value async for item in kv.scan()} == data

@@ -10,6 +10,8 @@ Invariant: CommitMerge is proposed only after every source replica has durably s
 Invariant: the source unfreezes only after an entry applied by the shard that holds the target's start key proves that
            the target has changed epoch or no longer exists, and that the source was not absorbed. The target records
            its merges; its range is no proof, as it may have split again at the same key.
+Invariant: this node first reads its copies of both shards to the end. Otherwise two shards that each have an intact
+           replica, but on different nodes, could become one that has none.
 Called by: admin/merges. Read state/merge first.
 """
 
@@ -36,6 +38,7 @@ STEP_TIMEOUT_MS = 3_000
 HOLD_SECONDS_MAX = 1.0
 """How long the frozen source waits for its slowest replica. Its requests are blocked meanwhile."""
 RETRY_SECONDS = 0.2
+VERIFY_SECONDS_MAX = 10.0  # then the reading continues, and a retry takes its result
 LAG_ENTRIES_MAX = 1_000
 """The source is not frozen if a replica lags by more entries than this."""
 
@@ -62,10 +65,24 @@ class ShardMerge:
 
     async def freeze(self, prepare: PrepareMerge) -> None:
         """Freeze the source. Raises Timeout if the outcome is unknown, or another KVError if it was not frozen."""
+        await self._verify(prepare.target)
         lagging = self._lagging(self._leader().raw.commit - LAG_ENTRIES_MAX, alive=True)
         if lagging:
             raise Unavailable(f"cannot merge shard {self._shard} while its replica on {lagging} is down or far behind")
         await step(self._host, self._leader(), prepare)
+
+    async def _verify(self, target: int) -> None:
+        replicas = self._leader(), self._host.core.replicas.get(target)
+        try:
+            async with asyncio.timeout(VERIFY_SECONDS_MAX):
+                results = await asyncio.gather(*[self._host.snapshots.verify(one) for one in replicas if one])
+        except TimeoutError:
+            raise Unavailable(f"shards {target} and {self._shard} are still being read; try again") from None
+        if results != [True, True]:
+            raise Unavailable(
+                f"cannot merge shards {target} and {self._shard}, because a copy could not be verified; "
+                "run `kvctl doctor`"
+            )
 
     async def finish(self) -> bool:
         """Resolve a frozen shard. Returns True if the merge committed, False if it was rolled back."""
