@@ -299,6 +299,8 @@ async def test_crash_of_all_before_the_whole_is_flushed(monkeypatch: pytest.Monk
     """Both live again, and the target's replay takes the source in anew."""
     async with World() as world:
         leader, mergers = await halves(world)
+        for shard in (SHARD, CHILD):  # a merge reads the flushed halves
+            assert await leader.host.snapshots.verify(leader.host.core.replicas[shard])
         monkeypatch.setattr(flush.Flusher, "tick", lambda *_: None)
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
