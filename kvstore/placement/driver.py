@@ -143,6 +143,7 @@ class PlacementDriver:
             "used_bytes": _rounded(report.used_bytes),
             "disk_full": report.disk_full,
             "disk_slow": report.disk_slow,
+            "disk_damaged": report.disk_damaged,
         }
         for shard, term in report.given_up:
             self._on_leader_lost(shard, term, report.node)

@@ -60,6 +60,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     disk_slow: bool = False  # the node transfers its leaders away
     leaderless: tuple[int, ...] = ()  # shards whose local replica has no leader, which may otherwise go unreported
     stopped: tuple[int, ...] = ()  # shards whose local replica has failed
+    disk_damaged: bool = False  # the node transfers the leaders of its damaged replicas away
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -179,6 +180,7 @@ class Reporter:
         *,
         disk_full: Callable[[], bool] = lambda: False,
         disk_slow: Callable[[], bool] = lambda: False,
+        disk_damaged: Callable[[], bool] = lambda: False,
     ) -> None:
         """`replicas`: the host's replicas by group id. `space` returns the disk's (free, total) bytes."""
         self._node = node
@@ -186,6 +188,7 @@ class Reporter:
         self._space = space
         self._disk_full = disk_full
         self._disk_slow = disk_slow
+        self._disk_damaged = disk_damaged
         self._meters: dict[int, _Meter] = {}  # of the shards that are led here
         self._full = True
 
@@ -242,6 +245,7 @@ class Reporter:
             disk_slow=self._disk_slow(),
             leaderless=tuple(leaderless[:NAMED_MAX]),
             stopped=tuple(stopped[:NAMED_MAX]),
+            disk_damaged=self._disk_damaged(),
         )
 
 

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from msgspec.structs import replace
 
 from kvstore import __version__
+from kvstore.base.damage import Repair
 from kvstore.base.errors import KVError, NotLeader
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
@@ -71,6 +72,7 @@ class PlacementService:
             space,
             disk_full=lambda: environment.disk_full,
             disk_slow=lambda: environment.disk_slow,
+            disk_damaged=lambda: any(one.repair == Repair.WAITING for one in environment.disk_health.findings),
         )
         self._replica_gc = ReplicaCollector(host.core.replicas)
         self._changed = asyncio.Event()

@@ -103,8 +103,8 @@ def test_leaders(nodes: str, shards: list[str], expected: list[int]) -> None:
     assert plans(view, balance_leaders) == []
 
 
-@pytest.mark.parametrize("trouble", ["disk_full", "disk_slow"])
-def test_leaderships_go_to_no_node_whose_disk_is_full_or_slow(trouble: str) -> None:
+@pytest.mark.parametrize("trouble", ["disk_full", "disk_slow", "disk_damaged"])
+def test_leaderships_go_to_no_node_whose_disk_is_full_slow_or_damaged(trouble: str) -> None:
     """It has just handed them over."""
     view = with_shards(picture("abc", rules=WIDE), *["abc"] * 6, reads=900)
     view.put_node(replace(view.nodes["b"], **{trouble: True}))

@@ -29,6 +29,7 @@ class NodeView:
     used_bytes: int = 0
     disk_full: bool = False  # the node rejects writes and transfers its leaders away
     disk_slow: bool = False  # the node transfers its leaders away
+    disk_damaged: bool = False  # a replica waits for its rebuild
     silent: bool = False  # up but not reporting, so its leaders are unknown
 
     @property

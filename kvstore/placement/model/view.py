@@ -97,7 +97,9 @@ class View:
     def may_lead(self, node: str) -> bool:
         """Whether the node may receive leaders."""
         known = self.nodes.get(node)
-        return known is not None and known.in_service and not (known.disk_full or known.disk_slow or known.silent)
+        if known is None or not known.in_service:
+            return False
+        return not (known.disk_full or known.disk_slow or known.disk_damaged or known.silent)
 
     def is_draining(self, node: str) -> bool:
         known = self.nodes.get(node)
