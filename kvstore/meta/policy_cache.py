@@ -18,6 +18,7 @@ import msgspec
 
 from kvstore.meta.policy import Policy
 from kvstore.storage.small_files import replace_file
+from kvstore.system.bounded_reads import read_bounded
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ class PolicyCache:
 
     def _read(self, path: Path) -> Policy | None:
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            data = path.read_bytes()
+            data = read_bounded(path)
             if data[:32] == self._checksum(data[32:]):
                 return msgspec.msgpack.decode(data[32:], type=Policy)
         if path.exists():

@@ -15,6 +15,7 @@ from kvstore.base.damage import NO_SHARD, DiskHealth, Finding, Repair, ScrubProg
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
 from kvstore.storage.file_check import Rewrite
+from kvstore.system.bounded_reads import read_bounded
 from kvstore.system.private_files import create_private
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,7 @@ def load_health(path: Path | None, wall_ms: Callable[[], int]) -> DiskHealth:
     if path is None:
         return health
     try:
-        stored = records.decode_struct(_KEY, path.read_bytes(), _Stored)
+        stored = records.decode_struct(_KEY, read_bounded(path), _Stored)
         health.findings, health.scrub = stored.findings, stored.scrub
     except FileNotFoundError:
         pass

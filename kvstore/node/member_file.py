@@ -25,6 +25,7 @@ from kvstore.meta.replacement import Membership
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import MEMBER, lock_directory
 from kvstore.storage.small_files import replace_file
+from kvstore.system.bounded_reads import read_bounded
 
 
 class MemberFile:
@@ -40,7 +41,7 @@ class MemberFile:
         if not os.path.lexists(path):
             return None
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            checksum, _, body = path.read_bytes().partition(b"\n")
+            checksum, _, body = read_bounded(path).partition(b"\n")
             if checksum == _checksum(body):
                 return msgspec.json.decode(body, type=Membership)
         raise DamagedRecord(f"{path} is damaged or unreadable")

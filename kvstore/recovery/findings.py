@@ -11,6 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from kvstore.operations.two_phase import KeyRange
+from kvstore.system.bounded_reads import read_bounded
 from kvstore.system.private_files import create_private
 
 NAMED_MAX = 8  # in a message; the fields have the rest
@@ -78,7 +79,7 @@ def report_paths(directory: Path) -> list[Path]:
 
 def read_report(path: Path) -> Report:
     """Raises OSError or msgspec.MsgspecError."""
-    return msgspec.json.decode(path.read_bytes(), type=Report)
+    return msgspec.json.decode(read_bounded(path), type=Report)
 
 
 class OpenReports:

@@ -19,6 +19,7 @@ from kvstore.base.errors import StartRefused
 from kvstore.storage.errors import UNREADABLE
 from kvstore.storage.log.journal import BLOCK_BYTES, stamp_of
 from kvstore.storage.small_files import NEW_SUFFIX, replace_file
+from kvstore.system.bounded_reads import read_bounded
 
 FORMAT = "FORMAT"
 FORMAT_COPY = "FORMAT.copy"
@@ -91,7 +92,7 @@ def _parse(text: bytes) -> Format | None:
 
 def _read(directory: Path) -> bytes:
     try:
-        return (directory / FORMAT).read_bytes()
+        return read_bounded(directory / FORMAT)
     except OSError as error:
         if error.errno in UNREADABLE:
             return b""
@@ -101,7 +102,7 @@ def _read(directory: Path) -> bytes:
 def _read_copy(directory: Path) -> bytes:
     """The copy's text, or b"" if it is missing or damaged."""
     with contextlib.suppress(OSError):
-        data = (directory / FORMAT_COPY).read_bytes()
+        data = read_bounded(directory / FORMAT_COPY)
         if data == _with_checksum(text := data.rpartition(b"crc ")[0]):
             return text
     return b""

@@ -2,11 +2,12 @@
 
 import asyncio
 import contextlib
+import os
 from functools import partial
 
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid, Timeout, Unavailable
+from kvstore.base.errors import Conflict, Invalid, NotLeader, Timeout, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -175,3 +176,33 @@ async def test_a_merge_leaves_an_intact_replica(halves):
 
         await until(is_merged, seconds=120)
         assert {item.key: item.value async for item in kv.scan()} == data
+
+
+async def test_placement_gives_no_leaders_to_a_node_whose_replica_waits():
+    async with holding_a_key(3) as (cluster, kv, (damaged, *_), text):
+        cluster.nodes[damaged].host.repairs.ask_leader = lambda _: None
+        node_id = cluster.nodes[damaged].host.environment.node
+        flip(cluster.folder / damaged, text)
+        assert await kv.get("key") == text
+
+        async def is_avoided():
+            with contextlib.suppress(NotLeader):  # the driver may not have started
+                view = cluster.nodes[await cluster.leader(1)].admin.placement.placement_service.driver.view
+                return len(view.leading()) == 2 and not view.may_lead(node_id)
+
+        await until(is_avoided)
+
+
+async def test_a_damaged_length_of_any_file_is_survived():
+    async with holding_a_key(3) as (cluster, kv, names, text):
+        await cluster.nodes["n1"].admin.tenants.update("default", {"rate_limit": 10_000})  # writes `policy`
+        folder = cluster.folder / names[-1]
+        await until((folder / "policy.copy").exists)
+        await cluster.stop(names[-1])
+        for file in ("FORMAT", "MEMBER", "HEALTH", "policy", "recovery-1.json", "log/journal-0"):
+            (folder / file).touch()
+            os.truncate(folder / file, (folder / file).stat().st_size | 1 << 40)
+        await cluster.start(names[-1])
+        assert {one.file for one in findings(cluster, names[-1]).findings} == {"FORMAT", "MEMBER", "HEALTH", "policy"}
+        await cluster.stop(names[0])
+        assert await kv.get("key") == text

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 from pathlib import Path
 
@@ -179,6 +180,11 @@ def test_files_that_are_cut_off_missing_or_foreign(tmp_path: Path) -> None:
     (tmp_path / "journal-1").write_bytes(bytes(8 * BLOCK_BYTES))
     lost("segment 1 of the journal is damaged")
     lost("belongs to another directory", stamp=b"t" * STAMP_BYTES)
+    (tmp_path / "journal-1").write_bytes(b"")
+    os.truncate(tmp_path / "journal-1", 1 << 40)
+    lost("segment 1 of the journal is damaged")
+    for name, content in contents.items():
+        os.truncate(tmp_path / name, len(content) | 1 << 40)
     assert len(recover(FolderFiles(tmp_path), stamp=STAMP, epoch=1, stored=0)) == 19
 
 

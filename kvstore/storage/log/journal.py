@@ -41,7 +41,7 @@ from zlib import crc32
 import msgspec
 
 from kvstore.base.damage import JOURNAL_FILE, LOG_FILE
-from kvstore.base.limits import KIB, MIB
+from kvstore.base.limits import JOURNAL_BYTES_MAX, KIB, MIB
 from kvstore.storage import records
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import LogKind, log_key
@@ -80,7 +80,7 @@ class JournalFiles(Protocol):
     def add(self) -> None:
         """Create an empty segment and sync its directory entry."""
 
-    def read(self, segment: int) -> bytes: ...
+    def read(self, segment: int, bytes_max: int | None = None) -> bytes: ...
     def fill(self, segment: int, offset: int, size: int) -> None:
         """Write zeros."""
 
@@ -276,7 +276,7 @@ def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> li
 def check_unused(files: JournalFiles, *, stamp: bytes) -> None:
     """For a log that records no journal position. Raises DirectoryLost if the journal has been written to."""
     for segment in range(len(files.sizes())):
-        for _ in _scan(files.read(segment), crc32(stamp), 0, 0):
+        for _ in _scan(_read(files, segment, crc32(stamp)), crc32(stamp), 0, 0):
             pass
 
 
@@ -291,7 +291,7 @@ def _segments(files: JournalFiles, seed: int) -> Iterator[bytes]:
     second_blocks: list[bytes] = []
     headless = []
     for number in range(existing):
-        content = files.read(number)
+        content = _read(files, number, seed)
         second_blocks.append(content[BLOCK_BYTES : 2 * BLOCK_BYTES])
         header = _header(content, seed, number)
         if number == 0:
@@ -311,6 +311,21 @@ def _segments(files: JournalFiles, seed: int) -> Iterator[bytes]:
         if second_blocks.count(second_blocks[number]) > 1:
             raise _lost_segment(number, "is a copy of another one")
         logger.warning("the first block of journal segment %d is damaged; no record is affected", number)
+
+
+def _read(files: JournalFiles, number: int, seed: int) -> bytes:
+    """A file's length can be damaged too. Raises DirectoryLost if it is implausible, and the header cannot correct it.
+
+    A file outgrows its header only until the next sync, and by no more than the pending writes.
+    """
+    found, slack = files.sizes()[number], 2 * JOURNAL_BYTES_MAX
+    if found > slack:
+        if (header := _header(files.read(number, BLOCK_BYTES), seed, number)) is None:
+            raise _lost_segment(number, f"is damaged, and has {found} bytes")
+        if found > header[0] + slack:
+            logger.warning("journal segment %d has %d bytes instead of %d; truncating it", number, found, header[0])
+            files.truncate(number, header[0])
+    return files.read(number)
 
 
 def _lost_segment(number: int, what: str) -> DirectoryLost:

@@ -49,11 +49,12 @@ class FolderFiles:
         self._open(os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         sync_path(self._folder)
 
-    def read(self, segment: int) -> bytes:
+    def read(self, segment: int, bytes_max: int | None = None) -> bytes:
         """Raises DirectoryLost. To skip a bad sector would make a loss permanent that a later read could avoid."""
         path = self._path(segment)
         try:
-            content = path.read_bytes()
+            with path.open("rb") as file:
+                content = file.read(bytes_max)
         except OSError as error:
             if error.errno in UNREADABLE:
                 raise DirectoryLost(f"{path} cannot be read: {error}", file=f"{JOURNAL_FILE}-{segment}") from error

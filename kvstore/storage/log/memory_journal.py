@@ -25,8 +25,8 @@ class MemoryFiles:
     def add(self) -> None:
         self.segments.append(bytearray())
 
-    def read(self, segment: int) -> bytes:
-        return bytes(self.segments[segment])
+    def read(self, segment: int, bytes_max: int | None = None) -> bytes:
+        return bytes(self.segments[segment][:bytes_max])
 
     def write(self, segment: int, offset: int, data: bytes) -> None:
         content = self.segments[segment]

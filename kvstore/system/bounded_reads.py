@@ -1,0 +1,12 @@
+"""Reads a file that a node wrote whole, and whose length may have been damaged since."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+BYTES_MAX = 256 << 20  # above anything that a node writes this way
+
+
+def read_bounded(path: Path) -> bytes:
+    """Returns b"", which fails every checksum, if the file is too long to be intact. Raises OSError."""
+    return b"" if path.stat().st_size > BYTES_MAX else path.read_bytes()
