@@ -73,7 +73,7 @@ from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.gauges import add_storage_gauges
 from kvstore.storage.log.store import LmdbLogStore
-from kvstore.storage.os_limits import explain_limit
+from kvstore.storage.os_limits import comes_from_lmdb, explain_limit
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state.store import LmdbStateStore
 from kvstore.storage.suspect_marker import SuspectMarker
@@ -207,6 +207,10 @@ class Node:
             lost = error
         except FileDamaged as error:
             lost = DirectoryLost(str(error), file=error.file)
+        except StartRefused as error:
+            if self.verifies or not comes_from_lmdb(error):
+                raise
+            lost = DirectoryLost(str(error))  # a damaged page can make LMDB ask the system for an impossible write
         self._admin = self._host = self._gossip = self._stores = None
         await self.exits.aclose()
         for one in (self._listener, self._datagrams):

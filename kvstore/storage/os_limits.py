@@ -63,6 +63,10 @@ def is_temporary(error: BaseException) -> bool:
     )
 
 
+def comes_from_lmdb(error: BaseException) -> bool:
+    return any(isinstance(one, lmdb.Error) for one in _causes(error))
+
+
 def _causes(error: BaseException) -> Iterator[BaseException]:
     cause: BaseException | None = error
     for _ in range(_CAUSES_MAX):

@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 from functools import partial
 
+import lmdb
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid, NotLeader, Timeout, Unavailable
+from kvstore.base.errors import Conflict, Invalid, NotLeader, StartRefused, Timeout, Unavailable
 from kvstore.base.limits import KIB
+from kvstore.storage.log.journaled_env import LeftInJournal
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from tests.damage.disks import SETTINGS, flip, is_flushed, marker
+from tests.damage.disks import FLAGS_AT, LEAF, SETTINGS, flip, is_flushed, leaves_with, marker
 
 pytestmark = pytest.mark.slow
 
@@ -206,3 +209,29 @@ async def test_a_damaged_length_of_any_file_is_survived():
         assert {one.file for one in findings(cluster, names[-1]).findings} == {"FORMAT", "MEMBER", "HEALTH", "policy"}
         await cluster.stop(names[0])
         assert await kv.get("key") == text
+
+
+@pytest.mark.parametrize("cause", ["page", "disk"])
+async def test_a_failed_write_at_startup_makes_the_node_check_its_pages(monkeypatch, cause):
+    """With the overflow flag on a leaf, LMDB writes gigabytes from its heap, and reports that as an I/O error."""
+    async with holding_a_key(3) as (cluster, _, names, _):
+        await cluster.stop(name := names[-1])
+        path, apply = cluster.folder / name / "log" / "data.mdb", LeftInJournal.apply
+        with path.open("r+b") as file:
+            for start in leaves_with(file.read(), b"key") if cause == "page" else ():
+                os.pwrite(file.fileno(), bytes([LEAF | 4]), start + FLAGS_AT)
+        damaged = path.stat().st_ino
+
+        def failing(left, txn):
+            if path.stat().st_ino == damaged:
+                raise lmdb.Error(f"mdb_txn_commit: {os.strerror(errno.EIO)}")
+            return apply(left, txn)
+
+        monkeypatch.setattr(LeftInJournal, "apply", failing)
+        if cause == "page":
+            await cluster.start(name)
+            assert [one.file for one in findings(cluster, name).findings] == ["log/data.mdb"]
+        else:
+            with pytest.raises(StartRefused, match="a write failed"):
+                await cluster.start(name)
+            assert not list(path.parent.parent.glob("lost-*"))
