@@ -53,8 +53,7 @@ class FolderFiles:
         """Raises DirectoryLost. To skip a bad sector would make a loss permanent that a later read could avoid."""
         path = self._path(segment)
         try:
-            with path.open("rb") as file:
-                content = file.read(bytes_max)
+            content = path.read_bytes() if bytes_max is None else os.pread(self._descriptors[segment], bytes_max, 0)
         except OSError as error:
             if error.errno in UNREADABLE:
                 raise DirectoryLost(f"{path} cannot be read: {error}", file=f"{JOURNAL_FILE}-{segment}") from error
