@@ -102,7 +102,12 @@ async def test_damage_of_the_only_replica_destroys_nothing_else(tmp_path: Path) 
             with pytest.raises(KVError, match="damaged"):
                 await kv.get(b"marked", timeout=1)
             assert await kv.get(b"key-001") == written[b"key-001"]
-        (finding,) = (await cluster.get("n1", "/v1/status"))["disk"]["findings"]
+
+        async def findings():
+            return (await cluster.get("n1", "/v1/status"))["disk"]["findings"]
+
+        await until(findings)  # recorded at the tick after the refusal
+        (finding,) = await findings()
         assert "marked" in finding["detail"] and finding["repair"] == "no_copy"
         assert await cluster.get("n1", "/healthz") is not None
         await cluster.kill("n1")
