@@ -194,7 +194,7 @@ def test_every_third_party_import_is_a_dependency() -> None:
     for path in _modules():
         packages = {module.split(".")[0] for module in _imports(path)}
         assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.transport.http2"
-        if _name(path) == "kvstore.archive.s3":
+        if _name(path) == "kvstore.backup.s3":
             packages -= {"boto3", "botocore"}  # the s3 extra
         if _name(path) == "kvstore.workflows.tracing":
             packages -= {"opentelemetry"}  # the otel extra

@@ -24,7 +24,7 @@ from benchmarks.report import MISSING, Table, middle, ratio
 from benchmarks.run import Run
 from kvstore.archive.catalog import Archive
 from kvstore.archive.follower import Follower, Options
-from kvstore.archive.storage import DirectoryStore
+from kvstore.backup.store import DirectoryStore
 from kvstore.base.clock import SystemClock
 from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.rest import Rest

@@ -19,9 +19,9 @@ from jepsen.workloads.failing_bucket import FailingBucket
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.archive.follower import Follower, Options, Superseded
-from kvstore.archive.storage import MemoryStore
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import MemoryStore
 from kvstore.base.errors import Compacted, KVError, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.cli.backups.archive_cluster import RestCluster

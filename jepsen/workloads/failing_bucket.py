@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Self
 
-from kvstore.archive.storage import ABANDONED_SECONDS, Store, StoreError, Upload
+from kvstore.backup.store import ABANDONED_SECONDS, Store, StoreError, Upload
 
 
 class FailingBucket:

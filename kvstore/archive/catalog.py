@@ -18,8 +18,8 @@ from typing import Final
 
 from kvstore.archive import cuts
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, D, IdleRecord, KeyspaceInfo
-from kvstore.archive.storage import Store
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Store
 from kvstore.base.times import format_ms
 
 IDLE_READS_MAX: Final = 5  # a follower may replace the record between listing and reading

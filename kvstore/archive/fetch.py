@@ -16,9 +16,9 @@ from typing import Protocol, TypeVar
 
 from kvstore.archive.cluster import Cluster, PieceRequest
 from kvstore.archive.cuts import KeyspaceInfo
-from kvstore.archive.storage import Store, StoreError
 from kvstore.backup.frames import BackupDamaged, Frame, Kind, PieceHeader, decode_header
 from kvstore.backup.piece import PieceCheck, PieceEncoder, PieceInfo
+from kvstore.backup.store import Store, StoreError
 from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, Unauthenticated
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SNAPSHOT_CHUNK_BYTES
 from kvstore.base.rate_limit import TokenBucket

@@ -25,8 +25,8 @@ from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceI
 from kvstore.archive.fetch import Advance, Blocking, Fetcher
 from kvstore.archive.scratch import ScratchFailed
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
-from kvstore.archive.storage import AlreadyExists, Store, StoreError, put
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import AlreadyExists, Store, StoreError, put
 from kvstore.base.clock import Clock
 from kvstore.base.errors import KVError, NotFound
 from kvstore.base.limits import MIB

@@ -12,10 +12,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from kvstore.archive.changes import Row, blocks_of
-from kvstore.archive.storage import Store
 from kvstore.backup import frames
 from kvstore.backup.frames import Attributes, BackupDamaged, Compressor, FrameReader, LeaseGrant, PieceEnd, PieceHeader
 from kvstore.backup.piece import PieceCheck, PieceInfo
+from kvstore.backup.store import Store
 from kvstore.base.limits import MIB, SNAPSHOT_CHUNK_BYTES
 from kvstore.storage.protocol import Record
 from kvstore.storage.records import encode_data

@@ -6,8 +6,8 @@ Invariant: a file is replaced atomically, and only after all of it was authentic
 
 from __future__ import annotations
 
-from kvstore.archive.storage import Backend, EncryptedStore, EncryptedUpload
 from kvstore.backup.encryption import Keys, key_id_of
+from kvstore.backup.store import Backend, EncryptedStore, EncryptedUpload
 
 
 def rekey_file(backend: Backend, name: str, keys: Keys) -> bool:

@@ -18,8 +18,8 @@ from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, Series
 from kvstore.archive.cuts import CLUSTER, Cut
 from kvstore.archive.scratch import ScratchFailed
-from kvstore.archive.storage import AlreadyExists, Store, StoreError, put
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import AlreadyExists, Store, StoreError, put
 
 DELETED = "the keyspace was deleted"
 

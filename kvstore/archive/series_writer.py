@@ -21,8 +21,8 @@ from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo
 from kvstore.archive.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.archive.retention import DELETED, Attempt
-from kvstore.archive.storage import AlreadyExists, StoreError, put
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import AlreadyExists, StoreError, put
 from kvstore.base.clock import Clock
 from kvstore.base.errors import Compacted, Forbidden, KVError, Unauthenticated
 from kvstore.base.times import format_ms

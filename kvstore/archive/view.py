@@ -13,8 +13,8 @@ from functools import cached_property
 
 from kvstore.archive.catalog import Archive, Chain, Gap, Series, Span
 from kvstore.archive.cuts import CLUSTER, NUMBERED, PIECE, ClusterManifest, Cut, IdleRecord, cut_name
-from kvstore.archive.storage import Store
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Store
 
 
 class ArchiveView(Archive):

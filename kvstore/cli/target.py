@@ -266,9 +266,9 @@ def _unhandled(error: Exception) -> CommandFailed:
 
 
 def _storage_failure(error: Exception) -> CommandFailed | None:
-    from kvstore.archive.storage import StoreError  # deferred, to keep startup fast
     from kvstore.backup.encryption import KeyMismatch
     from kvstore.backup.frames import BackupDamaged
+    from kvstore.backup.store import StoreError  # deferred, to keep startup fast
 
     if isinstance(error, KeyMismatch):
         return CommandFailed(error.code, str(error), hint=error.hint)

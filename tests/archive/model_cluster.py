@@ -15,9 +15,9 @@ from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.piece_files import write_piece
-from kvstore.archive.storage import MemoryStore, StoreError
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import FORMAT, INCREMENT_FORMAT
+from kvstore.backup.store import MemoryStore, StoreError
 from kvstore.base.errors import Compacted, NotFound
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.position import Position

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.location import open_store
-from kvstore.archive.storage import EncryptedStore, put
 from kvstore.backup.encryption import MAGIC, Keys
+from kvstore.backup.location import open_store
+from kvstore.backup.store import EncryptedStore, put
 from kvstore.cli.backups import archive_rekey
 from kvstore.testing.local_cluster import ThreadedCluster
 from kvstore.testing.polling import eventually

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.storage import DirectoryStore
+from kvstore.backup.store import DirectoryStore
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.local_cluster import FreePort
 from kvstore.testing.polling import eventually

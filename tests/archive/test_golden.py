@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive
-from kvstore.archive.storage import DirectoryStore
+from kvstore.backup.store import DirectoryStore
 from kvstore.testing import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

@@ -13,9 +13,9 @@ from kvstore.archive.changes import FAN_IN, Changes, newest
 from kvstore.archive.merge import Merge
 from kvstore.archive.piece_files import PARALLEL
 from kvstore.archive.scratch import ScratchFailed
-from kvstore.archive.storage import MemoryStore
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.store import MemoryStore
 from kvstore.base.limits import KIB, MIB
 from tests.archive.handmade import STEP_MS, Handmade
 

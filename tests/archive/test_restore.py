@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.archive import cuts
-from kvstore.archive.storage import DirectoryStore, EncryptedStore
 from kvstore.backup.encryption import Keys
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import KeyspaceSettings
+from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 from kvstore.base.times import format_ms
 from kvstore.cli.backups import restore

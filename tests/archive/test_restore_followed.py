@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.archive.catalog import Archive
-from kvstore.archive.storage import DirectoryStore
+from kvstore.backup.store import DirectoryStore
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.archive.test_follow_command import ROOT, contents, follow  # noqa: F401

@@ -15,11 +15,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from botocore.response import StreamingBody
 
-from kvstore.archive import s3, storage
-from kvstore.archive.location import open_store
 from kvstore.archive.rekey import rekey_file
-from kvstore.archive.storage import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, put
+from kvstore.backup import s3
+from kvstore.backup import store as storage
 from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
+from kvstore.backup.location import open_store
+from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, put
 from kvstore.base.limits import MIB
 from tests.archive.s3_server import s3_server, s3_url, use_endpoint  # noqa: F401
 
@@ -215,7 +216,7 @@ def test_a_mistyped_url_is_not_taken_for_a_directory(url):
 
 
 def test_s3_without_the_extra_says_what_to_install(monkeypatch):
-    monkeypatch.delitem(sys.modules, "kvstore.archive.s3")
+    monkeypatch.delitem(sys.modules, "kvstore.backup.s3")
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(StoreError, match=r"kvstore\[s3\]"):
         open_store("s3://bucket")

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from kvstore.archive.location import open_store
-from kvstore.archive.storage import EncryptedStore
 from kvstore.backup.encryption import Keys
+from kvstore.backup.location import open_store
+from kvstore.backup.store import EncryptedStore
 from kvstore.base.times import format_ms
 from tests.archive.handmade import Handmade
 from tests.archive.s3_server import s3_server, s3_url  # noqa: F401

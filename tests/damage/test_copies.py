@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from kvstore.api.rest.backup import BackupEndpoint, BackupRelay
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.storage import DirectoryStore
 from kvstore.backup import manifest
 from kvstore.backup.files import BackupFiles
+from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import NotFound
 from kvstore.cli.backups.backup_snapshots import BackupSnapshots
 from kvstore.cli.rest import Rest

@@ -10,7 +10,7 @@ import pytest
 
 from docs.manual.assemble import ROOT
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.location import open_store
+from kvstore.backup.location import open_store
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_node

@@ -25,7 +25,7 @@ from tests.package.test_lock_file import declared
 ROOT = Path(__file__).parents[2]
 INSTALL_SECONDS_MAX = 170
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "jepsen")
-NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.archive.s3")
+NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.backup.s3")
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.storage import DirectoryStore, EncryptedStore
 from kvstore.backup.encryption import Keys
+from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.storage.directory import FORMAT_VERSION
 from kvstore.testing import LocalCluster
 from kvstore.testing.checked_load import Load

@@ -29,10 +29,10 @@ import msgspec
 import orjson
 
 from kvstore.archive.changes import Row
-from kvstore.archive.storage import StoreError
 from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import PER_SHARD, Keyspace, Manifest
+from kvstore.backup.store import StoreError
 from kvstore.base.limits import (
     KEYSPACE_PREFIX_BYTES,
     KIB,

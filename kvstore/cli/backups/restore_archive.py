@@ -21,12 +21,12 @@ from kvstore.archive.cuts import ClusterManifest
 from kvstore.archive.merge import Merge
 from kvstore.archive.piece_files import PARALLEL, Advance
 from kvstore.archive.scratch import ScratchFailed
-from kvstore.archive.storage import Store
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceInfo
+from kvstore.backup.store import Store
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.times import format_ms
 from kvstore.cli import failure

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Literal
 
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, Chain, NoArchive, NotRestorable
-from kvstore.archive.storage import Store
 from kvstore.archive.view import ArchiveView
+from kvstore.backup.store import Store
 from kvstore.base.errors import Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure

@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from kvstore.archive.location import open_store
-from kvstore.archive.storage import Backend, EncryptedStore, Store
 from kvstore.backup.encryption import InvalidKeyFile, Keys
+from kvstore.backup.location import open_store
+from kvstore.backup.store import Backend, EncryptedStore, Store
 
 
 def _load_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> Keys | None:

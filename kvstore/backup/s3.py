@@ -22,7 +22,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from kvstore.archive.storage import (
+from kvstore.backup.store import (
     ABANDONED_SECONDS,
     NAME,
     READ_BYTES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvstore.archive.storage import Backend, DirectoryStore, StoreError
+from kvstore.backup.store import Backend, DirectoryStore, StoreError
 
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]+)://(.*)", re.DOTALL)
 
@@ -18,7 +18,7 @@ def open_store(url: str, *, s3_endpoint: str | None = None, s3_instance_role: bo
     if found is None or found[1].lower() != "s3":
         raise StoreError(f"{url!r} is neither a directory nor s3://BUCKET/PREFIX")
     try:
-        from kvstore.archive.s3 import S3Store
+        from kvstore.backup.s3 import S3Store
     except ModuleNotFoundError as error:
         raise StoreError(f"S3 needs the module {error.name}: pip install 'kvstore[s3]'") from None
     bucket, _, prefix = found[2].partition("/")
