@@ -26,9 +26,13 @@ class FailingBucket:
     def upload(self, name: str) -> Upload:
         return _FailingUpload(self, name, self._store.upload(name))
 
-    def list(self, prefix: str = "") -> list[str]:
+    def folders(self, prefix: str = "") -> list[str]:
         self.attempt()
-        return self._store.list(prefix)
+        return self._store.folders(prefix)
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        self.attempt()
+        return self._store.list(prefix, start, end)
 
     def delete(self, name: str) -> None:
         self.attempt()

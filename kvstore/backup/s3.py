@@ -29,7 +29,9 @@ from kvstore.backup.store import (
     AlreadyExists,
     StoreError,
     Upload,
+    check_folder,
     check_name,
+    is_listed,
     not_found,
 )
 from kvstore.base.limits import MIB
@@ -38,8 +40,10 @@ PART_BYTES = 8 * MIB  # what an upload buffers; S3's 10,000 parts then allow 78 
 CONNECT_SECONDS = 10.0
 READ_SECONDS = 30.0  # of silence
 ATTEMPTS = 3  # per request
+FIRST_PAGE_KEYS, PAGE_KEYS = 100, 1_000  # a short range does not pay for a whole page
 PROBE = ".conditional-writes"
 UPLOAD_ID = "upload"  # in an object's metadata
+_BELOW_DIGITS = "".join(map(chr, range(ord("0"))))
 _METADATA_PROVIDERS = ("iam-role", "container-role")
 
 
@@ -121,12 +125,36 @@ class S3Store:
     def replace(self, name: str) -> Upload:
         return _ObjectUpload(self, check_name(name), replace=True)
 
-    def list(self, prefix: str = "") -> list[str]:
+    def folders(self, prefix: str = "") -> list[str]:
+        below = self.prefix + check_folder(prefix)
         with self.errors():
-            paginator = self.client.get_paginator("list_objects_v2")
-            pages = paginator.paginate(Bucket=self.bucket, Prefix=self.prefix + prefix)
-            names = (one["Key"].removeprefix(self.prefix) for page in pages for one in page.get("Contents", ()))
-            return sorted(name for name in names if NAME.fullmatch(name))
+            pages = self._pages(Prefix=below, Delimiter="/", MaxKeys=PAGE_KEYS)
+            names = {one["Prefix"][len(below) : -1] for page in pages for one in page.get("CommonPrefixes", ())}
+        return sorted(name for name in names if NAME.fullmatch(name))
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        request: dict[str, Any] = {"Prefix": self.prefix + prefix, "MaxKeys": FIRST_PAGE_KEYS if end else PAGE_KEYS}
+        if (after := _just_before(start)) > prefix:
+            request["StartAfter"] = self.prefix + after
+        found: list[str] = []
+        with self.errors():
+            for page in self._pages(**request):
+                names = [one["Key"].removeprefix(self.prefix) for one in page.get("Contents", ())]
+                found += (name for name in names if is_listed(name, prefix, start, end))
+                if end and names and names[-1] >= end:
+                    break
+        return sorted(found)
+
+    def _pages(self, **request: Any) -> Iterator[Any]:
+        while True:
+            page = self.client.list_objects_v2(Bucket=self.bucket, **request)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            token = page.get("NextContinuationToken")
+            if not token or token == request.get("ContinuationToken"):
+                raise StoreError(f"{self.url()}: the server cannot continue a listing")
+            request |= {"ContinuationToken": token, "MaxKeys": PAGE_KEYS}
 
     def delete(self, name: str) -> None:
         with self.errors(name):
@@ -167,6 +195,17 @@ class S3Store:
             f"{self.url()}: the server does not honour If-None-Match{' in multipart uploads' if multipart else ''}, "
             "so two followers could overwrite each other; use a server with conditional writes"
         )
+
+
+def _just_before(name: str) -> str:
+    """A lower name with few others in between, because StartAfter excludes its own value.
+
+    It does not name a folder whose files are wanted, or end in a dot: servers with real directories skip those.
+    """
+    stem = name.rstrip(_BELOW_DIGITS)
+    if stem[-1:] in ("", "0"):
+        return stem[:-1]
+    return f"{stem[:-1]}{min(chr(ord(stem[-1]) - 1), '~')}~"
 
 
 def _code(error: ClientError) -> str:

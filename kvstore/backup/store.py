@@ -59,8 +59,14 @@ class Store(Protocol):
 
     def upload(self, name: str) -> Upload: ...
 
-    def list(self, prefix: str = "") -> list[str]:
-        """The whole names that start with `prefix`, at any depth, sorted."""
+    def folders(self, prefix: str = "") -> list[str]:
+        """The folders directly below `prefix`, which is empty or ends in a slash, sorted. Some may be empty.
+
+        With the file a/b/c, `folders("a/")` is ["b"]. The files in the folders are not listed.
+        """
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        """The whole names in [start, end) that start with `prefix`, at any depth, sorted. An empty bound is open."""
 
     def delete(self, name: str) -> None:
         """Durable on return. A missing file is not an error."""
@@ -80,6 +86,16 @@ def check_name(name: str) -> str:
     if not NAME.fullmatch(name):
         raise StoreError(f"{name!r} is not a valid name for a file of an archive")
     return name
+
+
+def is_listed(name: str, prefix: str, start: str, end: str) -> bool:
+    return name.startswith(prefix) and start <= name and (not end or name < end) and bool(NAME.fullmatch(name))
+
+
+def check_folder(prefix: str) -> str:
+    if prefix and not (prefix.endswith("/") and NAME.fullmatch(prefix[:-1])):
+        raise StoreError(f"{prefix!r} is not a valid name for a folder of an archive")
+    return prefix
 
 
 def not_found(name: str) -> FileNotFoundError:
@@ -117,20 +133,28 @@ class DirectoryStore:
     def replace(self, name: str) -> Upload:
         return _FileUpload(self.path, check_name(name), replace=True)
 
-    def list(self, prefix: str = "") -> list[str]:
+    def folders(self, prefix: str = "") -> list[str]:
         with _disk_errors(self.path):
-            return sorted(self._walk("", prefix))
+            entries = _entries(self.path / check_folder(prefix))
+            return sorted(entry.name for entry in entries if entry.is_dir() and _is_folder_name(prefix + entry.name))
 
-    def _walk(self, folder: str, prefix: str) -> Iterator[str]:
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        folder = prefix[: prefix.rfind("/") + 1]
+        with _disk_errors(self.path):
+            if folder and (not NAME.fullmatch(folder[:-1]) or (self.path / folder).is_file()):
+                return []
+            return sorted(self._walk(folder, prefix, start, end))
+
+    def _walk(self, folder: str, prefix: str, start: str, end: str) -> Iterator[str]:
         for entry in _entries(self.path / folder):
             name = folder + entry.name
-            if not NAME.fullmatch(name) or name == "lost+found":  # at the root of a volume, and only for root
-                continue
             if not entry.is_dir():
-                if name.startswith(prefix):
+                if is_listed(name, prefix, start, end):
                     yield name
-            elif name.startswith(prefix) or prefix.startswith(name + "/"):
-                yield from self._walk(name + "/", prefix)
+            elif name.startswith(prefix) and _is_folder_name(name):
+                below = name + "/"
+                if start[: len(below)] <= below and (not end or below < end):
+                    yield from self._walk(below, prefix, start, end)
 
     def delete(self, name: str) -> None:
         path = self.path / check_name(name)
@@ -149,12 +173,17 @@ class DirectoryStore:
         return count
 
 
-def _entries(folder: Path) -> list[os.DirEntry[str]]:
+def _is_folder_name(name: str) -> bool:
+    return bool(NAME.fullmatch(name)) and name != "lost+found"  # at the root of a volume, and only for root
+
+
+def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
     try:
-        with os.scandir(folder) as entries:
-            return list(entries)
+        entries = os.scandir(folder)
     except FileNotFoundError:
-        return []
+        return
+    with entries:
+        yield from entries
 
 
 @contextmanager
@@ -253,8 +282,13 @@ class MemoryStore:
             raise not_found(name)
         self.files[name] = data
 
-    def list(self, prefix: str = "") -> list[str]:
-        return [name for name in sorted(self.files) if name.startswith(prefix)]
+    def folders(self, prefix: str = "") -> list[str]:
+        below = (name.removeprefix(prefix) for name in self.list(check_folder(prefix)))
+        return sorted({name.partition("/")[0] for name in below if "/" in name})
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        names = self.files.copy()  # another thread may write
+        return sorted(name for name in names if name.startswith(prefix) and start <= name and (not end or name < end))
 
     def delete(self, name: str) -> None:
         self.files.pop(check_name(name), None)
@@ -298,8 +332,11 @@ class EncryptedStore:
     def upload(self, name: str) -> Upload:
         return EncryptedUpload(self._store.upload(name), name, self._keys)
 
-    def list(self, prefix: str = "") -> list[str]:
-        return self._store.list(prefix)
+    def folders(self, prefix: str = "") -> list[str]:
+        return self._store.folders(prefix)
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        return self._store.list(prefix, start, end)
 
     def delete(self, name: str) -> None:
         self._store.delete(name)
@@ -329,3 +366,34 @@ class EncryptedUpload:
     def commit(self) -> None:
         self._encryptor.finish()
         self._upload.commit()
+
+
+class SubStore:
+    """The files of `store` below `prefix`, which is empty or ends in a slash.
+
+    It goes above an EncryptedStore, which then authenticates the whole name: a file cannot move between prefixes.
+    """
+
+    def __init__(self, store: Store, prefix: str) -> None:
+        self._store = store
+        self._prefix = check_folder(prefix)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        return self._store.read(self._prefix + name)
+
+    def upload(self, name: str) -> Upload:
+        return self._store.upload(self._prefix + name)
+
+    def folders(self, prefix: str = "") -> list[str]:
+        return self._store.folders(self._prefix + prefix)
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        names = self._store.list(self._prefix + prefix, start and self._prefix + start, end and self._prefix + end)
+        return [name.removeprefix(self._prefix) for name in names]
+
+    def delete(self, name: str) -> None:
+        self._store.delete(self._prefix + name)
+
+    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
+        """Cleans all of `store`: an unfinished upload has no name yet."""
+        return self._store.clean(older_than_seconds)

@@ -2,6 +2,7 @@
 
 import errno
 import io
+import itertools
 import os
 import random
 import socket
@@ -20,7 +21,7 @@ from kvstore.backup import s3
 from kvstore.backup import store as storage
 from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
 from kvstore.backup.location import open_store
-from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, put
+from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, SubStore, put
 from kvstore.base.limits import MIB
 from tests.archive.s3_server import s3_server, s3_url, use_endpoint  # noqa: F401
 
@@ -41,8 +42,12 @@ def bucket(request):
     return open_store(request.getfixturevalue("s3_url"))
 
 
-@pytest.fixture(params=["plain", "encrypted"])
+@pytest.fixture(params=["plain", "encrypted", "below"])
 def store(request, backend):
+    if request.param == "below":
+        for neighbour in ("h/0/a", "h/10/a"):
+            put(backend, neighbour, b"")
+        return SubStore(backend, "h/1/")
     return backend if request.param == "plain" else EncryptedStore(backend, Keys([OLD]))
 
 
@@ -111,6 +116,22 @@ def test_list_takes_any_prefix_and_delete_is_idempotent(store):
     assert [get(store, name).decode() for name in store.list()] == [name for name in names if name != "a/1"]
 
 
+def test_list_takes_a_range_and_folders_are_listed_alone(store):
+    names = ["a/09-x", "a/10", "a/10-x", "a/11", "a/2/é", "a/20", "b/c/d/1", "b/e/1", "c"]
+    for name in names:
+        create(store, name, b"")
+    bounds = ["", "a", "a/", "a/0", "a/1", "a/10", "a/10-", "a/11", "a/2/é", "a/20", "b/c/e", "b/e/1", "c", "d"]
+    for prefix in ("", "a/", "a/1"):
+        for start, end in [*itertools.pairwise(bounds), *((one, "") for one in bounds), ("b", "a")]:
+            expected = [name for name in names if name.startswith(prefix) and start <= name < (end or "z")]
+            assert store.list(prefix, start, end) == expected, (prefix, start, end)
+    assert [store.folders(one) for one in ("", "a/", "b/", "b/e/", "d/")] == [["a", "b"], ["2"], ["c", "e"], [], []]
+    assert store.list("../") == []
+    for prefix in ("a", "../", "/"):
+        with pytest.raises(StoreError, match="not a valid name"):
+            store.folders(prefix)
+
+
 def test_put_can_be_repeated_only_with_the_same_contents(store):
     put(store, "a", b"1")
     put(store, "a", b"1")
@@ -143,6 +164,16 @@ def test_a_file_needs_its_own_name_and_key(backend):
     ]:
         with pytest.raises(error, match=name):
             get(EncryptedStore(backend, keys), name)
+
+
+def test_a_file_cannot_move_to_another_prefix():
+    backend = MemoryStore()
+    first, second = (SubStore(EncryptedStore(backend, Keys([OLD])), prefix) for prefix in ("1/", "2/"))
+    put(first, "a", b"1")
+    put(backend, "2/a", get(backend, "1/a"))
+    assert get(first, "a") == b"1"
+    with pytest.raises(Tampered):
+        get(second, "a")
 
 
 @SIZES
@@ -248,6 +279,22 @@ def test_a_retry_after_a_lost_response_is_not_a_conflict(bucket, operation, data
     create(bucket, "a", data)
     assert len(statuses) == 2 and statuses[0] == 200
     assert get(bucket, "a") == data
+
+
+@pytest.mark.slow
+def test_a_range_costs_what_it_returns(bucket, monkeypatch):
+    monkeypatch.setattr(s3, "FIRST_PAGE_KEYS", 2)
+    monkeypatch.setattr(s3, "PAGE_KEYS", 3)
+    names, sent = [f"a/{number:03}" for number in range(40)], []
+    for name in names:
+        create(bucket, name, b"")
+    bucket.client.meta.events.register(
+        "after-call.s3.ListObjectsV2", lambda parsed, **_: sent.extend(parsed.get("Contents", ()))
+    )
+    assert bucket.list("a/", "a/020", "a/026") == names[20:26]
+    assert bucket.folders() == ["a"]
+    assert len(sent) == 8 + 1  # three pages, and the probe
+    assert bucket.list() == names
 
 
 @pytest.mark.slow
