@@ -19,8 +19,8 @@ from urllib.parse import quote
 from jepsen.damage.cluster import SupervisedCluster
 from jepsen.damage.model import KEYSPACE, PREFIX, Change, Model, Record, random_key
 from jepsen.damage.outcomes import Outcome, RoundFailed
-from kvstore.backup.files import BackupFiles
-from kvstore.backup.piece import PieceReader
+from kvstore.backup.files import open_backup
+from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.verify import verify
 from kvstore.client import Client, Compare, Conflict, Found, LeaseNotFound, NotFound
 from kvstore.storage.records import split_data
@@ -248,16 +248,17 @@ class Answers:
 
     def check_backup(self, path: Path) -> None:
         """The command that wrote it has reported success."""
-        files = BackupFiles(path)
+        files = open_backup(path)
         manifest, problems = verify(files)
         if manifest is None or problems:
             raise RoundFailed(Outcome.SHORT_COPY, f"a finished backup is not valid: {problems[0]}")
         found: dict[bytes | int, Record | bool] = {}
         for piece in manifest.pieces:
-            found.update({grant.id: True for grant in PieceReader(files, piece.file).grants()})
-            for key, stored, ttl_ms, lease in PieceReader(files, piece.file).records():
+            file = PieceFile(files, piece)
+            for key, stored, ttl_ms, lease in (row for block in file.blocks() for row in block):
                 revision, _, _, value = split_data(stored)
                 found[key[_STORED_PREFIX_BYTES:]] = Record(value, revision, ttl_ms > 0 and not lease, lease)
+            found.update({grant.id: True for grant in file.grants})
         expected: dict[bytes | int, Record | bool] = dict.fromkeys(self._model.leases, True)
         expected.update(self._model.records.items())
         compare("a backup", found, expected, Outcome.SHORT_COPY)

@@ -19,12 +19,12 @@ from typing import NamedTuple, Self
 from msgspec.structs import replace
 
 from kvstore.archive.catalog import Archive
-from kvstore.archive.changes import MEMORY_BYTES, Changes, Row, newest
 from kvstore.archive.cuts import Cut
-from kvstore.archive.piece_files import Advance, PieceFile, fetch_ahead, no_progress, write_piece
+from kvstore.backup.changes import MEMORY_BYTES, Changes, Row, newest
 from kvstore.backup.cover import Range, gaps, overlap
 from kvstore.backup.frames import FORMAT, BackupDamaged, LeaseGrant
 from kvstore.backup.piece import PieceInfo
+from kvstore.backup.piece_files import Advance, PieceFile, fetch_ahead, no_progress, write_piece
 from kvstore.backup.store import Store
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import keyspace_prefix, keyspace_range

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, Series
 from kvstore.archive.cuts import CLUSTER, Cut
-from kvstore.archive.scratch import ScratchFailed
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, Store, StoreError, put
 
 DELETED = "the keyspace was deleted"

@@ -19,10 +19,10 @@ from itertools import islice
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, Series, check_link
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, IdleRecord
-from kvstore.archive.piece_files import Advance, fetch_ahead, no_progress
 from kvstore.backup.cover import Range, gaps, overlap
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.piece_files import Advance, fetch_ahead, no_progress
 from kvstore.backup.store import Store
 
 PROBLEMS_MAX = 1_000

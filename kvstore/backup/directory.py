@@ -19,9 +19,11 @@ from typing import Self
 from kvstore.backup import manifest
 from kvstore.backup.cover import overlap
 from kvstore.backup.encryption import KeyMismatch, Keys, key_id_of
-from kvstore.backup.files import MANIFEST, PIECE, BackupFiles
+from kvstore.backup.files import MANIFEST, PIECE, open_backup
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
+from kvstore.backup.piece import PART, PieceInfo, sync_folder
+from kvstore.backup.piece_files import read_info
+from kvstore.backup.store import DirectoryStore
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 RESUME_MS_MAX = 24 * 3_600_000
@@ -96,7 +98,7 @@ class BackupDirectory:
 
         Raises DirectoryRefused if a piece belongs to another cluster, or KeyMismatch.
         """
-        files = BackupFiles(self.path, self.keys)
+        files = open_backup(self.path, self.keys)
         kept: list[PieceInfo] = []
         for path in sorted(self.path.iterdir()):
             shape = PIECE.fullmatch(path.name)
@@ -115,7 +117,7 @@ class BackupDirectory:
                 raise DirectoryRefused(
                     f"{path} belongs to another cluster, {info.header.cluster}; choose another directory"
                 )
-            if self.keys is not None and key_id_of(files.read_stored(path.name)) != self.keys.ids[0]:
+            if self.keys is not None and key_id_of(DirectoryStore(self.path).read(path.name)) != self.keys.ids[0]:
                 on_dropped(f"fetching {path.name} again: it is encrypted with an earlier key")
                 path.unlink()
                 continue

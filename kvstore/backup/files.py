@@ -1,4 +1,4 @@
-"""Reads a backup's files from a directory, or from a tar without unpacking it.
+"""The names of a backup's files, and the read-only store that reads them from a tar without unpacking it.
 
 Invariant: a tar may contain only regular files with backup file names, each once.
 Invariant: tar extensions (links, long names, sparse files) are rejected, so each header is one block and a malformed
@@ -7,7 +7,6 @@ Invariant: tar extensions (links, long names, sparse files) are rejected, so eac
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import tarfile
@@ -16,41 +15,56 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO
 
-from kvstore.backup.encryption import Keys, decrypt
+from kvstore.backup.encryption import Keys
 from kvstore.backup.frames import BackupDamaged
-from kvstore.base.limits import MIB
+from kvstore.backup.store import READ_BYTES, DirectoryStore, EncryptedStore, Store, StoreError, Upload, not_found
 
 MANIFEST = "manifest.json"
 PIECE = re.compile(r"piece-([0-9]{6})\.kvb")
-READ_BYTES = 1 * MIB
 
 
-class BackupFiles:
-    """`path` is a directory or a tar file. It is not accessed until the first `read`."""
+def open_backup(path: Path, keys: Keys | None = None) -> Store:
+    """`path` is a directory or a tar file."""
+    return EncryptedStore(TarStore(path) if path.is_file() else DirectoryStore(path), keys)
 
-    def __init__(self, path: Path, keys: Keys | None = None) -> None:
+
+def holds_backup(store: Store) -> bool:
+    """Also true of an unfinished one."""
+    return MANIFEST in store.list(MANIFEST) or any(map(PIECE.fullmatch, store.list("piece-")))
+
+
+class TarStore:
+    """Reading also raises BackupDamaged for an invalid tar, and OSError."""
+
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self._keys = keys
 
     def read(self, name: str) -> Iterator[bytes]:
-        """Yield the plaintext in chunks. Raises BackupDamaged, KeyMismatch or OSError."""
-        return decrypt(self.read_stored(name), name, self._keys)
-
-    def read_stored(self, name: str) -> Iterator[bytes]:
-        """Yield the file in chunks. Raises BackupDamaged for an invalid tar, or OSError."""
-        if not self.path.is_file():
-            with (self.path / name).open("rb", buffering=0) as file:
-                while data := file.read(READ_BYTES):
-                    yield data
-            return
         if name not in self._members:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+            raise not_found(name)
         offset, left = self._members[name]
         with self.path.open("rb", buffering=0) as file:
             file.seek(offset)
             while data := file.read(min(READ_BYTES, left)):
                 left -= len(data)
                 yield data
+
+    def folders(self, prefix: str = "") -> list[str]:
+        return []
+
+    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
+        return sorted(
+            one for one in self._members if one.startswith(prefix) and start <= one and (not end or one < end)
+        )
+
+    def upload(self, name: str) -> Upload:
+        raise StoreError(f"{self.path} is read-only")
+
+    def delete(self, name: str) -> None:
+        raise StoreError(f"{self.path} is read-only")
+
+    def clean(self, older_than_seconds: float = 0.0) -> int:
+        return 0
 
     @cached_property
     def _members(self) -> dict[str, tuple[int, int]]:

@@ -17,9 +17,10 @@ import msgspec
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
 from kvstore.backup.encryption import Keys, encrypt
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.files import MANIFEST
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
+from kvstore.backup.store import Store
 from kvstore.base.policy_document import KIND_DEFAULTS, Kind, PolicyDocument
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
@@ -207,10 +208,10 @@ def write(folder: Path, manifest: Manifest, keys: Keys | None = None) -> None:
     sync_folder(folder)
 
 
-def read(files: BackupFiles) -> Manifest:
-    """Read and validate the manifest, without checking the pieces. Raises BackupDamaged, KeyMismatch."""
+def read(store: Store) -> Manifest:
+    """Read and validate the manifest, without checking the pieces. Raises BackupDamaged, KeyMismatch, StoreError."""
     try:
-        manifest = msgspec.json.decode(b"".join(files.read(MANIFEST)), type=Manifest)
+        manifest = msgspec.json.decode(b"".join(store.read(MANIFEST)), type=Manifest)
     except FileNotFoundError:
         raise BackupDamaged(f"{MANIFEST} is missing: the backup was never finished") from None
     except OSError as error:

@@ -16,7 +16,6 @@ from typing import IO, Self
 import msgspec
 
 from kvstore.backup.encryption import Encryptor, Keys
-from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import (
     Attributes,
     BackupDamaged,
@@ -232,51 +231,25 @@ class PieceWriter(PieceEncoder):
         return info
 
 
-class PieceReader:
-    """Reads a piece once, block by block. Call `info` afterwards."""
+class PieceDecoder:
+    """Validates the bytes of a piece's file, and returns each block's pairs. Methods raise BackupDamaged."""
 
-    def __init__(self, files: BackupFiles, name: str) -> None:
-        self._files = files
-        self._name = name
-        self._check = PieceCheck()
+    def __init__(self) -> None:
+        self._reader = FrameReader()
         self._sha256 = hashlib.sha256()
         self._bytes = 0
+        self.check = PieceCheck()
 
-    def blocks(self) -> Iterator[list[Pair]]:
-        """Pairs of stored keys and records. Raises BackupDamaged, OSError."""
-        reader = FrameReader()
-        for data in self._files.read(self._name):
-            self._sha256.update(data)
-            self._bytes += len(data)
-            for frame in reader.feed(data):
-                pairs = self._check.accept(frame)
-                if pairs:
-                    yield pairs
-        reader.finish()
+    def feed(self, data: bytes) -> Iterator[list[Pair]]:
+        """One list per frame. It is empty unless the frame is a block."""
+        self._sha256.update(data)
+        self._bytes += len(data)
+        return map(self.check.accept, self._reader.feed(data))
 
-    def grants(self) -> list[LeaseGrant]:
-        """Raises BackupDamaged, OSError."""
-        next(self.blocks(), None)
-        return self._check.grants
-
-    def records(self) -> Iterator[tuple[bytes, bytes, int, int]]:
-        """Stored key, record, remaining milliseconds and lease (0 = none). Raises BackupDamaged, OSError."""
-        for pairs in self.blocks():
-            for (key, record), ttl_ms, lease in zip(pairs, self._check.ttls_ms, self._check.leases, strict=True):
-                yield key, record, ttl_ms, lease
-        self.info()  # raises if the piece is truncated
-
-    def info(self) -> PieceInfo:
-        """Raises BackupDamaged if the piece is not whole."""
-        return self._check.info(self._name, self._sha256.hexdigest(), self._bytes)
-
-
-def read_info(files: BackupFiles, name: str) -> PieceInfo:
-    """Checks everything in the file. Raises BackupDamaged, OSError."""
-    reader = PieceReader(files, name)
-    for _ in reader.blocks():
-        pass
-    return reader.info()
+    def info(self, name: str) -> PieceInfo:
+        """Call it at the end of the file."""
+        self._reader.finish()
+        return self.check.info(name, self._sha256.hexdigest(), self._bytes)
 
 
 def sync_folder(folder: Path) -> None:

@@ -6,54 +6,33 @@ Invariant: if no problem is reported, the manifest is valid, its pieces cover ev
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from kvstore.backup import manifest
-from kvstore.backup.encryption import KeyMismatch, Tampered, Truncated
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.files import MANIFEST, PIECE
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.piece import PieceInfo, PieceReader
-
-
-def _nothing(_records: int, _size: int) -> None:
-    return
+from kvstore.backup.piece_files import Advance, PieceFile, no_progress
+from kvstore.backup.store import Store
 
 
 def verify(
-    files: BackupFiles, *, advance: Callable[[int, int], None] = _nothing, known: Manifest | None = None
+    store: Store, *, advance: Advance = no_progress, known: Manifest | None = None
 ) -> tuple[Manifest | None, list[str]]:
     """Return the manifest (None if missing or corrupt) and a list of problems, empty for a valid backup.
 
-    `advance(records, stored_bytes)` reports progress. Pass `known` if the manifest was already read.
-    Raises KeyMismatch.
+    Pass `known` if the manifest was already read. Raises KeyMismatch or StoreError.
     """
     try:
-        found = known or manifest.read(files)
+        found = known or manifest.read(store)
     except BackupDamaged as error:
         return None, [str(error)]
     complaints = manifest.incomplete(found)
     for piece in found.pieces:
-        complaint = _check_piece(files, piece, advance)
-        if complaint:
-            complaints.append(complaint)
+        if not PIECE.fullmatch(piece.file):
+            complaints.append(f"{MANIFEST} names a piece outside of the backup: {piece.file}")
+            continue
+        try:
+            PieceFile(store, piece).check(advance)
+        except (BackupDamaged, KeyMismatch) as error:  # the keys fit the manifest, so the piece is at fault
+            complaints.append(str(error))
     return found, complaints
-
-
-def _check_piece(files: BackupFiles, expected: PieceInfo, advance: Callable[[int, int], None]) -> str:
-    reader = PieceReader(files, expected.file)
-    if "/" in expected.file:
-        return f"{MANIFEST} names a piece outside of the backup: {expected.file}"
-    try:
-        for pairs in reader.blocks():
-            advance(len(pairs), sum([len(key) + len(record) for key, record in pairs]))
-        found = reader.info()
-    except FileNotFoundError:
-        return f"{expected.file} is missing"
-    except (KeyMismatch, Tampered, Truncated) as error:  # the keys fit the manifest, so the piece is at fault
-        return str(error)
-    except BackupDamaged as error:
-        return f"{expected.file}: {error}"
-    except OSError as error:
-        return f"{expected.file}: {error.strerror}"
-    return "" if found == expected else f"{expected.file} does not match its manifest entry"

@@ -8,8 +8,8 @@ from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, KeyspaceInfo
 from kvstore.archive.merge import write_base
-from kvstore.archive.piece_files import write_piece
 from kvstore.backup.frames import FORMAT, INCREMENT_FORMAT
+from kvstore.backup.piece_files import write_piece
 from kvstore.backup.store import put
 from kvstore.base.shards import keyspace_prefix, keyspace_range
 from kvstore.operations.leases import home_key

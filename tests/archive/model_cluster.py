@@ -14,9 +14,9 @@ from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.archive.follower import Follower, Options
-from kvstore.archive.piece_files import write_piece
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import FORMAT, INCREMENT_FORMAT
+from kvstore.backup.piece_files import write_piece
 from kvstore.backup.store import MemoryStore, StoreError
 from kvstore.base.errors import Compacted, NotFound
 from kvstore.base.policy_document import PolicyDocument

@@ -9,12 +9,12 @@ import pytest
 
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive
-from kvstore.archive.changes import FAN_IN, Changes, newest
 from kvstore.archive.merge import Merge
-from kvstore.archive.piece_files import PARALLEL
-from kvstore.archive.scratch import ScratchFailed
 from kvstore.archive.verify import verify
+from kvstore.backup.changes import FAN_IN, Changes, newest
 from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.piece_files import PARALLEL
+from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import MemoryStore
 from kvstore.base.limits import KIB, MIB
 from tests.archive.handmade import STEP_MS, Handmade

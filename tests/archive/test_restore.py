@@ -13,7 +13,7 @@ from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 from kvstore.base.times import format_ms
-from kvstore.cli.backups import restore
+from kvstore.cli.backups import restore_run as restore
 from kvstore.cli.failure import CommandFailed
 from kvstore.storage.protocol import Record
 from kvstore.testing.local_cluster import FreePort, ThreadedCluster

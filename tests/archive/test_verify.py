@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.piece_files import PieceFile
 from kvstore.archive.verify import Verification, verify
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.encryption import KeyMismatch, Keys, WrongKey
 from kvstore.backup.frames import BackupDamaged, Kind, LeaseGrant, block_of, encode_frame
+from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.store import EncryptedStore, MemoryStore, put
 from kvstore.storage.records import seal
 from kvstore.storage.state.chunks import decode_chunk, encode_chunk

@@ -20,7 +20,7 @@ import pytest
 from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
 from kvstore.backup.directory import DirectoryRefused
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.files import MANIFEST, open_backup
 from kvstore.backup.verify import verify
 from tests.backup.pieces import CLUSTER, NOW_MS, SOME_DATA, header, take_backup, tar_of, write_backup, write_piece
 
@@ -53,7 +53,7 @@ for last in itertools.count():
 
 
 def problems(path: Path) -> list[str]:
-    return verify(BackupFiles(path))[1]
+    return verify(open_backup(path))[1]
 
 
 def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:

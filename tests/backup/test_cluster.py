@@ -22,9 +22,10 @@ import pytest
 
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.backup import manifest
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.piece import PieceReader
+from kvstore.backup.piece_files import PieceFile, read_info
+from kvstore.backup.store import Store
 from kvstore.backup.verify import verify
 from kvstore.base.errors import KVError, StaleRoute
 from kvstore.base.shards import Route
@@ -101,15 +102,15 @@ class Load:
         return {key: changes[-1][0] for key, changes in self.history.items()}
 
 
-def records_of(files: BackupFiles, name: str) -> Iterator[Item]:
-    for pairs in PieceReader(files, name).blocks():
-        for stored, raw in pairs:
+def records_of(files: Store, name: str) -> Iterator[Item]:
+    for pairs in PieceFile(files, read_info(files, name)).blocks():
+        for stored, raw, _, _ in pairs:
             one = decode_data(stored, raw)
             yield Item(stored[len(DATA) + 4 :], one.value, one.mod_revision, one.create_revision, one.version)
 
 
 def check_pieces(folder: Path, load: Load, acknowledged: dict[bytes, int]) -> Manifest:
-    files = BackupFiles(folder)
+    files = open_backup(folder)
     found = manifest.read(files)
     for piece in found.pieces:
         held = {item.key: item for item in records_of(files, piece.file)}
@@ -186,7 +187,7 @@ async def test_a_backup_under_writes_splits_merges_and_changes_of_leaders(tmp_pa
                 acknowledged = load.acknowledged()
                 folder = tmp_path / str(len(pieces))
                 told = await kvctl(cluster.endpoints, "backup", str(folder))
-                assert verify(BackupFiles(folder))[1] == []
+                assert verify(open_backup(folder))[1] == []
                 await load.has_gone_round(cluster)
                 pieces.append(len(check_pieces(folder, load, acknowledged).pieces))
                 assert told["pieces"] == pieces[-1]
@@ -369,7 +370,7 @@ async def test_nodes_that_die_meanwhile(tmp_path: Path) -> None:
         await cluster.kill(reading)
         code, _, err = await end_of(process)
         assert code == 0, err
-        files = BackupFiles(folder)
+        files = open_backup(folder)
         assert [item for one in manifest.read(files).pieces for item in records_of(files, one.file)] == before
 
 

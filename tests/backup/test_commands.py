@@ -5,13 +5,14 @@ Method: kvctl as a user calls it, on folders made by hand; no cluster is there.
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 
 import orjson
 import pytest
 from click.testing import CliRunner, Result
 
-from kvstore.cli.backups.restore import FLOOR_BITS, REVISION_GAP, floor_of
+from kvstore.cli.backups.restore_run import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.cli.main import kvctl
 from kvstore.storage.protocol import Record
 from tests.backup.pieces import write_backup
@@ -58,6 +59,15 @@ def test_a_restore_of_what_is_damaged_asks_no_node(tmp_path: Path) -> None:
     result = run("restore", str(tmp_path))
     assert result.exit_code == 1
     assert "piece-000001.kvb is missing" in result.stderr
+
+
+def test_a_restore_of_an_etcd_snapshot_points_to_import(tmp_path: Path) -> None:
+    golden = Path(__file__).parent.parent / "etcd" / "data" / "etcd-3.4.db.gz"
+    (tmp_path / "monday").write_bytes(gzip.decompress(golden.read_bytes()))
+    result = run("restore", str(tmp_path / "monday"))
+    assert (result.exit_code, f"kvctl import {tmp_path / 'monday'}" in result.stderr) == (1, True)
+    (tmp_path / "snapshot.db").write_bytes(bytes(10_000))
+    assert "DAMAGED" in run("restore", str(tmp_path / "snapshot.db")).stderr
 
 
 @pytest.mark.parametrize("arguments", [("PATH",), ("take", "PATH"), ("--rate", "5", "PATH"), ("PATH", "--no-compress")])

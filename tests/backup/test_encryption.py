@@ -22,7 +22,7 @@ from kvstore.backup.encryption import (
     decrypt,
     encrypt,
 )
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.files import MANIFEST, open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.cli.backups import backup_run
 from kvstore.cli.failure import CommandFailed
@@ -244,7 +244,7 @@ def test_damage_is_named_and_compression_still_works(ctl):
         (stored[:-1], "is truncated"),
         (stored[:-1] + bytes([stored[-1] ^ 1]), "was altered or renamed"),
         (Path("b", MANIFEST).read_bytes(), "was altered or renamed"),
-        (b"".join(BackupFiles(Path("b"), KEYS).read(piece.name)), "is not encrypted"),
+        (b"".join(open_backup(Path("b"), KEYS).read(piece.name)), "is not encrypted"),
     ):
         piece.write_bytes(data)
         assert f"{piece.name} {message}" in ctl.error("restore", "b", "--as", "damaged", *key("old"), exit_code=1)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.manifest import read
 from kvstore.cli.rest import Rest
 from kvstore.testing.local_cluster import ThreadedCluster
@@ -107,6 +107,6 @@ def test_a_full_backup_carries_credentials_and_limits(source, tmp_path):
 
 
 def test_a_manifest_of_format_2_stays_readable():
-    found = read(BackupFiles(Path(__file__).parent / "format2"))
+    found = read(open_backup(Path(__file__).parent / "format2"))
     assert (found.format, found.policy.tenants[0].quota_bytes) == (2, 1)
     assert found.policy.credentials[0].grants[0].prefix_bytes == b"\xff"

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
 from jepsen.sim.loop import simulated
-from kvstore.cli.backups.restore import BATCH_BYTES, KeyspaceRestore
+from kvstore.cli.backups.restore_run import BATCH_BYTES, KeyspaceRestore
+from kvstore.cli.backups.restore_source import KeyspaceSource
 from kvstore.operations import Item
 
 RATE = 15_000  # bytes per second: an eighth of 1 Mbit/s
@@ -28,7 +29,7 @@ async def test_batches_get_time_for_their_size_after_a_timeout():
     rest = Mock(endpoints=("http://n1:1",), get=AsyncMock(return_value={}))
     keyspace, manifest = Mock(revision=1), Mock(pieces=[], begun_ms=1 << 60, checksum="0")
     keyspace.name = "default"
-    restore = KeyspaceRestore(rest, Mock(post=post), keyspace, Mock(), manifest)
+    restore = KeyspaceRestore(rest, Mock(post=post), KeyspaceSource(keyspace, Mock(), manifest))
     for _ in range(3):
         assert await restore.send(b"a", 1, [Item(b"a", bytes(BATCH_BYTES), 1, 1, 1)], [(0, 0)]) == {}
     assert len(posts) == 4

@@ -7,12 +7,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged, Frame, Kind
 from kvstore.backup.manifest import KeyspaceSettings, read
-from kvstore.backup.piece import PieceCheck, PieceReader
+from kvstore.backup.piece import PieceCheck
+from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.verify import verify
-from kvstore.cli.backups.restore import floor_of
+from kvstore.cli.backups.restore_run import floor_of
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import encode_line
 from kvstore.testing.local_cluster import ThreadedCluster
@@ -60,7 +61,7 @@ def test_a_restore_resumes_after_an_expiry_but_not_after_a_write(ctl):
     ctl("backup", "plain", "--only", "default")
     ctl("put", "timed", "1", "--ttl", "1h")
     ctl("backup", "b", "--only", "default")
-    assert [read(BackupFiles(Path(name))).format for name in ("plain", "b")] == [1, 3]
+    assert [read(open_backup(Path(name))).format for name in ("plain", "b")] == [1, 3]
     restore = ("restore", "b", "--as", "resumed")
     ctl(*restore)
     ctl("delete", "timed", "--keyspace", "resumed")  # raises the revision, as expiry does
@@ -112,8 +113,16 @@ def test_mutated_attributes_raise_only_backup_damaged():
 
 
 def test_a_backup_of_format_3_stays_readable():
-    files = BackupFiles(Path(__file__).parent / "format3")
+    files = open_backup(Path(__file__).parent / "format3")
     found, problems = verify(files)
     assert (found.format, found.expiring, problems) == (3, 2, [])
     assert found.keyspaces[0].settings == KeyspaceSettings(history_seconds=0, history_bytes=9, long_keys=True)
-    assert [ttl for _, _, ttl, _ in PieceReader(files, found.pieces[0].file).records()] == [0, 0, 0, 1, 0, DAY_MS, 0]
+    assert [row[2] for block in PieceFile(files, found.pieces[0]).blocks() for row in block] == [
+        0,
+        0,
+        0,
+        1,
+        0,
+        DAY_MS,
+        0,
+    ]

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from kvstore.backup import manifest
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.files import MANIFEST, open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.verify import verify
@@ -52,10 +52,10 @@ def folder(tmp_path: Path) -> Path:
 
 def problems(folder: Path) -> list[str]:
     """Of the folder, and the very same of a tar of it."""
-    found = verify(BackupFiles(folder))[1]
+    found = verify(open_backup(folder))[1]
     with tempfile.TemporaryDirectory() as room:
         tar_of(folder, Path(room) / "backup")
-        assert verify(BackupFiles(Path(room) / "backup"))[1] == found
+        assert verify(open_backup(Path(room) / "backup"))[1] == found
     return found
 
 
@@ -66,7 +66,7 @@ def test_a_sound_one(folder: Path) -> None:
         seen[0] += records
         seen[1] += size
 
-    found, complaints = verify(BackupFiles(folder), advance=advance)
+    found, complaints = verify(open_backup(folder), advance=advance)
     assert found is not None
     assert complaints == []
     assert (found.records, found.size) == tuple(seen) == (40, found.size)
@@ -139,7 +139,7 @@ def test_a_manifest_that_was_changed(folder: Path) -> None:
 
 def altered(folder: Path, change: Callable[[Manifest], Manifest]) -> list[str]:
     """What is said of a manifest whose checksum is right and whose contents are not: somebody's tool has made it."""
-    wrong = change(manifest.read(BackupFiles(folder)))
+    wrong = change(manifest.read(open_backup(folder)))
     manifest.write(folder, msgspec.structs.replace(wrong, checksum=manifest.checksum_of(wrong)))
     return problems(folder)
 
@@ -180,7 +180,7 @@ def test_a_manifest_of_this_format_stays_readable(tmp_path: Path) -> None:
     """Written once, kept for ever: a field that is added must have a default, and must not change the checksum of one
     that lacks it."""
     (tmp_path / MANIFEST).write_bytes(GOLDEN)
-    found = manifest.read(BackupFiles(tmp_path))
+    found = manifest.read(open_backup(tmp_path))
     assert (found.cluster, found.begun_ms, found.settings) == (CLUSTER, NOW_MS, {"rebalance": False})
     assert [(one.file, one.records, one.header.shard) for one in found.pieces] == [
         ("piece-000001.kvb", 10, 2),

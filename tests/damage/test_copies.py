@@ -14,7 +14,7 @@ from kvstore.api.rest.backup import BackupEndpoint, BackupRelay
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.backup import manifest
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import NotFound
 from kvstore.cli.backups.backup_snapshots import BackupSnapshots
@@ -62,7 +62,7 @@ def first_source(cluster, shard):
 
 def backed_up(endpoints, keyspace, folder):
     Kvctl(endpoints)("backup", str(folder), "--only", keyspace)
-    files = BackupFiles(folder)
+    files = open_backup(folder)
     return {item.key: item.value for piece in manifest.read(files).pieces for item in records_of(files, piece.file)}
 
 

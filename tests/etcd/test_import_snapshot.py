@@ -17,7 +17,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kvstore.cli.backups.restore_upload import Uploader
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import Rest
 from kvstore.cli.transfer import etcd_file, etcd_import
 from kvstore.etcd_snapshot import pages
 from kvstore.etcd_snapshot.contents import Contents
@@ -117,15 +119,19 @@ def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved
     """etcd's first checkpoint takes five minutes, so one is written over a TTL of the same length."""
     data = saved.snapshot.read_bytes()[: -pages.HASH_BYTES]
     data = data.replace(b"\x08\x05\x10\x80\x80\x80\x80\x01", b"\x08\x05\x10\x90\x1c\x18\xac\x02")
-    post = etcd_import.Migration._post
+    send, get = Uploader._send, Rest.get
 
-    async def to_an_older_cluster(migration, body):
+    async def to_an_older_cluster(uploader, endpoint, body):
         if len(msgspec.msgpack.decode(body)) > 7:
-            raise CommandFailed("UNAVAILABLE", "this requires 0.4.0 or later on every member")
-        return await post(migration, body)
+            raise CommandFailed("UNAVAILABLE", "refused")
+        return await send(uploader, endpoint, body)
+
+    async def from_an_older_cluster(rest, path):
+        return {"cluster_version": "0.3.0"} if path == "/v1/status" else await get(rest, path)
 
     if not upgraded:
-        monkeypatch.setattr(etcd_import.Migration, "_post", to_an_older_cluster)
+        monkeypatch.setattr(Uploader, "_send", to_an_older_cluster)
+        monkeypatch.setattr(Rest, "get", from_an_older_cluster)
     keyspace = f"checkpoint-{upgraded:d}"
     result = ctl("import", written(tmp_path, data), "--keyspace", keyspace)
     with cluster.sync_client(keyspace=keyspace) as client:

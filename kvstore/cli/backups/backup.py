@@ -17,15 +17,16 @@ from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
 from kvstore.backup.directory import BackupDirectory, DirectoryRefused
 from kvstore.backup.encryption import Keys
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
+from kvstore.backup.store import Store
 from kvstore.backup.verify import verify
 from kvstore.base.limits import MIB
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_run import BackupRun
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
-from kvstore.cli.backups.storage_options import encryption_option
+from kvstore.cli.backups.storage_options import Storage, encryption_option, storage_options
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.reach import reach_all
@@ -171,18 +172,18 @@ def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int,
 
 
 @backup.command("verify", short_help="Check a backup's checksums and completeness.")
-@click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
-@encryption_option
+@click.argument("path", metavar="PATH")
+@storage_options
 @kvctl_command
-async def verify_command(target: Target, path: Path, keys: Keys | None) -> None:
+async def verify_command(target: Target, path: str, storage: Storage) -> None:
     """Check every checksum of a backup, and that no key range is missing.
 
-    PATH is a backup directory or .tar file. No cluster is needed. Exits with 0 if the backup is valid; otherwise prints
-    the problems and exits with 1.
+    PATH is a backup directory, a .tar file or s3://BUCKET/PREFIX. No cluster is needed. Exits with 0 if the backup is
+    valid; otherwise prints the problems and exits with 1.
     """
-    found, problems = checked(BackupFiles(path, keys), "verifying")
+    found, problems = checked(open_location(path, storage))
     if target.json:
-        print_json({"path": str(path), "sound": not problems, "problems": problems, **_summary(found)})
+        print_json({"path": path, "sound": not problems, "problems": problems, **_summary(found)})
     else:
         for problem in problems[:SHOWN_MAX]:
             click.echo(problem)
@@ -227,18 +228,23 @@ def note_per_shard(found: Manifest) -> None:
         note(f"warning: consistent only per shard, not one moment: {', '.join(found.per_shard)}")
 
 
-def checked(files: BackupFiles, what: str) -> tuple[Manifest | None, list[str]]:
+def open_location(path: str, storage: Storage) -> Store:
+    """For reading a tar file, a directory or a bucket. Raises StoreError."""
+    return open_backup(Path(path), storage.keys) if os.path.isfile(path) else storage.open(path)
+
+
+def checked(store: Store) -> tuple[Manifest | None, list[str]]:
     """Verify with a progress bar. Returns the manifest and the problems found."""
     try:
-        known = manifest.read(files)
+        known = manifest.read(store)
     except BackupDamaged as error:
         return None, [str(error)]
     position = 0
-    with Progress(what, total_bytes=known.size) as progress:
+    with Progress("verifying", total_bytes=known.size) as progress:
 
         def advance(records: int, size: int) -> None:
             nonlocal position
             position += size
             progress.advance(keys=records, position=position)
 
-        return verify(files, advance=advance, known=known)
+        return verify(store, advance=advance, known=known)

@@ -17,13 +17,14 @@ import msgspec
 
 from kvstore.backup.directory import SNAPSHOTS, BackupDirectory
 from kvstore.backup.encryption import KeyMismatch, encrypt
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.position import Position
-from kvstore.base.versions import SINCE, Feature
+from kvstore.base.versions import Feature
+from kvstore.cli.cluster_version import needs_upgrade
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS_MAX, SnapshotToken
@@ -34,11 +35,6 @@ RENEW_SECONDS = 60.0
 PATIENCE_SECONDS = 15.0
 PAUSE_SECONDS = 0.3
 _TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
-
-
-def needs_upgrade(message: str) -> bool:
-    """Whether an UNAVAILABLE is due to an older member, which has no error code of its own."""
-    return f"requires {SINCE[Feature.HISTORY]}" in message
 
 
 class BackupSnapshots:
@@ -53,7 +49,7 @@ class BackupSnapshots:
         self._paths: dict[int, str] = {}  # of the keyspaces that this run has begun
         self.problems: dict[int, str] = {}  # why a keyspace is read per shard
         with suppress(FileNotFoundError, ValueError, msgspec.MsgspecError, Invalid, BackupDamaged, KeyMismatch):
-            text = b"".join(BackupFiles(folder.path, folder.keys).read(SNAPSHOTS))
+            text = b"".join(open_backup(folder.path, folder.keys).read(SNAPSHOTS))
             saved = msgspec.json.decode(text, type=dict[int, str])
             self._tokens = {number: SnapshotToken.decode(token) for number, token in saved.items()}
 
@@ -74,7 +70,8 @@ class BackupSnapshots:
                 taken = await self._rest.change("POST", self._paths[number] + TTL)
                 break
             except CommandFailed as failed:
-                if failed.code not in _TEMPORARY or needs_upgrade(failed.message) or time.monotonic() > deadline:
+                final = failed.code not in _TEMPORARY or await needs_upgrade(self._rest, failed, Feature.HISTORY)
+                if final or time.monotonic() > deadline:
                     old = failed.code == "NOT_FOUND"
                     self.problems[number] = "snapshots need version 0.3 on every node" if old else failed.message
                     return

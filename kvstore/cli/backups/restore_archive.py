@@ -16,16 +16,16 @@ from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.archive.catalog import Chain, NoArchive, NotRestorable
-from kvstore.archive.changes import Row
 from kvstore.archive.cuts import ClusterManifest
 from kvstore.archive.merge import Merge
-from kvstore.archive.piece_files import PARALLEL, Advance
-from kvstore.archive.scratch import ScratchFailed
 from kvstore.archive.view import ArchiveView
+from kvstore.backup.changes import Row
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceInfo
+from kvstore.backup.piece_files import PARALLEL, Advance
+from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import Store
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.times import format_ms

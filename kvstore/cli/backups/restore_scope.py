@@ -1,4 +1,4 @@
-"""Selects what to restore from a backup, and restores its credentials and tenant limits."""
+"""Selects what to restore from a backup, and restores its settings, credentials and tenant limits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backup.manifest import Manifest
+from kvstore.backup.manifest import PER_SHARD, Manifest
 from kvstore.base.policy_document import PolicyDocument, check_name
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -75,4 +75,20 @@ async def restore_policy(rest: Rest, policy: PolicyDocument) -> list[str]:
     skipped: list[str] = (await rest.change("PUT", "/v1/policy", msgspec.to_builtins(policy)))["skipped"]
     for name in skipped:
         note(f"skipped the credential {name}: the cluster already has one with that name")
+    return skipped
+
+
+async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
+    """Apply settings singly, because this version may not know them all. Returns the rejected names."""
+    skipped = []
+    for name, value in manifest.settings.items():
+        if name == PER_SHARD:
+            continue
+        try:
+            await rest.change("PATCH", "/v1/settings", {name: value})
+        except CommandFailed as failed:
+            if failed.exit_code == failure.UNKNOWN:
+                raise
+            note(f"skipped the setting {name} = {value}: {failed.message}")
+            skipped.append(name)
     return skipped

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from kvstore.archive.changes import Row
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.changes import Row
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
-from kvstore.backup.piece import PieceInfo, PieceReader
+from kvstore.backup.piece import PieceInfo
+from kvstore.backup.piece_files import PieceFile
+from kvstore.backup.store import Store
 from kvstore.cli.backups.backup import checked, note_per_shard
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
@@ -33,6 +34,7 @@ class KeyspaceSource:
     keyspace: Keyspace  # under the name that it is restored as
     contents: Contents
     origin: Manifest  # its checksum and time identify the contents, and give the revision floor
+    seen: tuple[int, int] = (0, 0)  # the highest revision that an archive has seen, and its Unix time in ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,22 +47,26 @@ class Source:
 
 @dataclass(frozen=True, slots=True)
 class _Pieces:
-    files: BackupFiles
+    store: Store
     pieces: list[PieceInfo]
 
     def rows(self) -> Iterator[Row]:
         for piece in self.pieces:
-            yield from PieceReader(self.files, piece.file).records()
+            for block in PieceFile(self.store, piece).blocks():
+                yield from block
 
     def leases(self) -> list[LeaseGrant]:
-        return [one for piece in self.pieces if piece.leases for one in PieceReader(self.files, piece.file).grants()]
+        files = [PieceFile(self.store, piece) for piece in self.pieces if piece.leases]
+        for file in files:
+            next(file.blocks(), None)
+        return [grant for file in files for grant in file.grants]
 
 
-def backup_source(files: BackupFiles, selection: Selection, *, quiet: bool) -> Source:
+def backup_source(path: str, store: Store, selection: Selection, *, quiet: bool) -> Source:
     """Raises CommandFailed."""
-    manifest, problems = checked(files, "verifying")
+    manifest, problems = checked(store)
     if problems or manifest is None:
-        message = f"{files.path} is not a valid backup: {problems[0]}"
+        message = f"{path} is not a valid backup: {problems[0]}"
         raise CommandFailed("DAMAGED", message, fields={"problems": problems})
     if not quiet:
         note_per_shard(manifest)
@@ -68,5 +74,5 @@ def backup_source(files: BackupFiles, selection: Selection, *, quiet: bool) -> S
     keyspaces = []
     for keyspace in manifest.keyspaces:
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
-        keyspaces.append(KeyspaceSource(keyspace, _Pieces(files, pieces), manifest))
+        keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
     return Source(manifest, keyspaces)

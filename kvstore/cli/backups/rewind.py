@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.archive.scratch import ScratchFailed
+from kvstore.backup.scratch import ScratchFailed
 from kvstore.base.errors import KVError, QuotaExceeded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure

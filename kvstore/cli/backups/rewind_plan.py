@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
 
 import msgspec
 
-from kvstore.archive.scratch import Scratch
+from kvstore.backup.scratch import Scratch
 from kvstore.base.errors import LeaseNotFound, Overloaded
 from kvstore.base.limits import MIB
 from kvstore.cli.progress import Progress

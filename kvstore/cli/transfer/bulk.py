@@ -26,7 +26,6 @@ import click
 from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
 from kvstore.cli import failure
-from kvstore.cli.backups.backup_snapshots import needs_upgrade
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import Progress
@@ -443,7 +442,7 @@ async def _timed_items(
                 start = last = item.key
         return
     except KVError as error:
-        old = isinstance(error, NodeTooOld) or needs_upgrade(error.message)
+        old = isinstance(error, NodeTooOld)
         problem = "snapshots need version 0.3 on every node" if old else f"{error.code.name}: {error.message}"
     while start is not None:
         page = await client.scan_page(start=start, end=end, ttls=True)

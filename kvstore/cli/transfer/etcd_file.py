@@ -18,8 +18,8 @@ from array import array
 from collections.abc import AsyncIterator, Iterator
 from typing import IO
 
-from kvstore.archive.changes import BLOCK_BYTES, Changes, Row, blocks_of, newest
-from kvstore.archive.scratch import Scratch, ScratchFailed
+from kvstore.backup.changes import BLOCK_BYTES, Changes, Row, blocks_of, newest
+from kvstore.backup.scratch import Scratch, ScratchFailed
 from kvstore.base.limits import (
     ETCD_VALUE_BYTES_MAX,
     LONG_KEY_BYTES_MAX,

@@ -9,27 +9,24 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hashlib
-import io
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from itertools import islice
 from urllib.parse import quote
 
-import aiohttp
 import click
-import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import KIB, LONG_KEY_BYTES_MAX
-from kvstore.base.versions import SINCE, Feature
+from kvstore.base.versions import Feature
 from kvstore.cli import failure
+from kvstore.cli.backups.restore_upload import Uploader
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.records import readable
 from kvstore.cli.render import counted, note, print_json
-from kvstore.cli.rest import describe, read_answer
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.cli.transfer.etcd_file import FileSource
@@ -44,20 +41,16 @@ ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
 BATCH_BYTES = 256 * KIB  # a node applies a batch without yielding; this takes it about a millisecond
 BATCH_RECORDS = 250
 REQUEST_SECONDS = 30.0
-PATIENCE_SECONDS = 60.0  # how long one step is repeated
-RETRY_SECONDS = 0.2
+PATIENCE_SECONDS = 60.0  # for listing and creating the keyspace
 ENDED_TTL_MS = 1  # for a lease that had keys at the copied revision but has ended since
-_FINAL = ("INVALID", "TOO_LARGE", "FORBIDDEN", "UNAUTHENTICATED", "DISK_FULL", "BAD_RESPONSE")
-_NEEDS_UPGRADE = f"requires {SINCE[Feature.FAIRNESS]}"  # in an UNAVAILABLE, which has no code of its own
 
 Source = EtcdSource | FileSource
 
 
 class Migration:
-    def __init__(self, target: Target, session: aiohttp.ClientSession, source: Source, prefix: bytes) -> None:
+    def __init__(self, target: Target, uploader: Uploader, source: Source, prefix: bytes) -> None:
         self._target = target
-        self._session = session
-        self._endpoints = list(target.endpoints)
+        self._uploader = uploader
         self._source = source
         self._start, self._end = range_of(prefix or None, None, None)
         self._identity = ""
@@ -124,7 +117,7 @@ class Migration:
             try:
                 await self._step("finish", remaining_ms=page)
             except CommandFailed as failed:
-                if failed.code != "INVALID" and _NEEDS_UPGRADE not in failed.message:  # older nodes answer INVALID
+                if failed.code != "INVALID":  # the answer of a cluster before 0.4
                     raise
                 note(f"warning: leases start their full TTL, not their remaining time: {failed.message}")
                 return
@@ -180,29 +173,15 @@ class Migration:
         grants: Sequence[tuple[int, int]] = (),
         remaining_ms: Sequence[tuple[int, int]] = (),
     ) -> tuple[int, bytes]:
-        """Every step is idempotent, so it is repeated on the next node even if its outcome is unknown."""
         items = [Item(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in records]
         step = ImportStep(action, self._identity, [one.lease for one in records], list(grants))
         fields = (key, self._revision, items, None, None, (), step)
-        body = msgspec.msgpack.encode((*fields, remaining_ms) if remaining_ms else fields)
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while True:
-            try:
-                return await self._post(body)
-            except CommandFailed as failed:
-                if failed.code in _FINAL or _NEEDS_UPGRADE in failed.message or time.monotonic() > deadline:
-                    raise
-            self._endpoints.append(self._endpoints.pop(0))
-            await asyncio.sleep(RETRY_SECONDS)
-
-    async def _post(self, body: bytes) -> tuple[int, bytes]:
-        url = f"{self._endpoints[0]}/v1/restore/{quote(self._target.keyspace, safe='')}"
-        headers = {"Content-Type": "application/msgpack"}
-        try:
-            async with self._session.post(url, data=io.BytesIO(body), headers=headers) as response:
-                answer = await read_answer(response, reading=False)
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise CommandFailed("UNREACHABLE", f"no answer from {url}: {describe(error)}") from None
+        answer = await self._uploader.post(
+            key,
+            (*fields, remaining_ms) if remaining_ms else fields,
+            final=("DISK_FULL",),
+            needs=Feature.FAIRNESS if remaining_ms else None,
+        )
         return answer["revision"], field_bytes(answer, "end")
 
 
@@ -243,9 +222,9 @@ def _with_etcd_keyspace(target: Target) -> Target:
 
 
 async def _migrate(target: Target, source: Source, prefix: bytes, *, resume: bool) -> dict[str, int]:
-    timeout = aiohttp.ClientTimeout(total=target.timeout or REQUEST_SECONDS)
-    async with target.rest().session(timeout=timeout) as session:
-        return await Migration(target, session, source, prefix).run(resume=resume)
+    async with target.rest(seconds=REQUEST_SECONDS) as rest, rest.session() as session:
+        uploader = Uploader(rest, session, target.keyspace, answer_seconds=target.timeout)
+        return await Migration(target, uploader, source, prefix).run(resume=resume)
 
 
 async def import_etcd(target: Target, options: EtcdOptions, prefix: bytes, *, resume: bool) -> None:

@@ -1,4 +1,4 @@
-"""Reads an archive's pieces as rows, checking each against its manifest, and writes rows as a piece.
+"""Reads the pieces of a backup or an archive as rows, checking each against its manifest, and writes rows as a piece.
 
 Invariant: reading ends normally only if the file is exactly the one that the manifest describes.
 Invariant: `fetch_ahead` holds at most `parallel` files of PREFETCH_BYTES_MAX each.
@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from kvstore.archive.changes import Row, blocks_of
 from kvstore.backup import frames
-from kvstore.backup.frames import Attributes, BackupDamaged, Compressor, FrameReader, LeaseGrant, PieceEnd, PieceHeader
-from kvstore.backup.piece import PieceCheck, PieceInfo
+from kvstore.backup.changes import Row, blocks_of
+from kvstore.backup.frames import Attributes, BackupDamaged, Compressor, LeaseGrant, PieceEnd, PieceHeader
+from kvstore.backup.piece import PieceDecoder, PieceInfo
 from kvstore.backup.store import Store
 from kvstore.base.limits import MIB, SNAPSHOT_CHUNK_BYTES
 from kvstore.storage.protocol import Record
@@ -38,7 +38,7 @@ class PieceFile:
 
     def __init__(self, store: Store, piece: PieceInfo) -> None:
         self.piece = piece
-        self.grants: list[LeaseGrant] = []  # once it has been read
+        self.grants: list[LeaseGrant] = []  # once its first block has been read
         self.fetched: Future[list[bytes]] | None = None
         self._store = store
 
@@ -51,13 +51,11 @@ class PieceFile:
 
     def blocks(self, advance: Advance = no_progress) -> Iterator[list[Row]]:
         name = self.piece.file
-        reader, check, sha256, file_bytes = FrameReader(), PieceCheck(), hashlib.sha256(), 0
+        decoder = PieceDecoder()
+        check, self.grants = decoder.check, decoder.check.grants
         try:
             for data in self.stream() if self.fetched is None else self.fetched.result():
-                sha256.update(data)
-                file_bytes += len(data)
-                for frame in reader.feed(data):
-                    pairs = check.accept(frame)
+                for pairs in decoder.feed(data):
                     if check.header != self.piece.header:
                         raise BackupDamaged("it holds another piece than its manifest describes")
                     if pairs:
@@ -66,19 +64,26 @@ class PieceFile:
                             raise BackupDamaged("a record is too short")
                         advance(len(pairs), sum(map(len, keys)) + sum(map(len, records)))
                         yield list(zip(keys, records, check.ttls_ms, check.leases, strict=True))
-            reader.finish()
-            found = check.info(name, sha256.hexdigest(), file_bytes)
+            found = decoder.info(name)
         except FileNotFoundError:
             raise BackupDamaged(f"{name} is missing") from None
         except BackupDamaged as error:
             raise BackupDamaged(str(error) if name in str(error) else f"{name}: {error}") from None
         if found != self.piece:
             raise BackupDamaged(f"{name} does not match its manifest entry")
-        self.grants = check.grants
 
     def check(self, advance: Advance = no_progress) -> None:
         for _ in self.blocks(advance):
             pass
+
+
+def read_info(store: Store, name: str) -> PieceInfo:
+    """Check a piece that no manifest describes yet. Raises BackupDamaged and the store's errors."""
+    decoder = PieceDecoder()
+    for data in store.read(name):
+        for _ in decoder.feed(data):
+            pass
+    return decoder.info(name)
 
 
 def fetch_ahead(store: Store, pieces: Iterable[PieceInfo], parallel: int) -> Generator[PieceFile, None, None]:

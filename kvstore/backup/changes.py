@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
 
-from kvstore.archive.scratch import Scratch
-from kvstore.archive.scratch import ScratchFailed as ScratchFailed
+from kvstore.backup.scratch import Scratch
+from kvstore.backup.scratch import ScratchFailed as ScratchFailed
 from kvstore.base.limits import KIB, MIB
 
 Row = tuple[bytes, bytes, int, int]

@@ -1,0 +1,102 @@
+"""Posts to /v1/restore, for a restore and for an import from etcd.
+
+Invariant: every request is idempotent, so it is repeated even if its outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import time
+from collections.abc import Collection, Sequence
+from typing import Any
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+
+from kvstore.base.versions import Feature
+from kvstore.cli.cluster_version import needs_upgrade
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import CONNECT_SECONDS, Rest, describe, read_answer
+from kvstore.cli.shard_routes import RouteIndex, parse_routes
+from kvstore.wire.progress import transfer_seconds_max
+
+STUCK_SECONDS = 60.0  # how long one request is tried
+TIMEOUT_MS = 20_000
+ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
+ROUTES_SECONDS = 1.0
+UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
+FINAL = ("INVALID", "TOO_LARGE", "FORBIDDEN", "UNAUTHENTICATED", "BAD_RESPONSE")
+
+
+class Uploader:
+    """For one keyspace. Requests may run concurrently."""
+
+    def __init__(
+        self, rest: Rest, session: aiohttp.ClientSession, keyspace: str, *, answer_seconds: float | None = None
+    ) -> None:
+        self._rest = rest
+        self._session = session
+        self._keyspace = keyspace
+        self._answer_seconds = answer_seconds or ANSWER_SECONDS
+        self._index = RouteIndex([], keyspace)
+        self._routes_until = 0.0
+        self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
+        self._slow = False  # a request has timed out, perhaps while it was still being uploaded
+        self._turn = 0  # round-robin index into the user's endpoints
+
+    async def post(
+        self, key: bytes, fields: Sequence[object], *, final: Collection[str] = (), needs: Feature | None = None
+    ) -> dict[str, Any]:
+        """Send `fields` to the shard of `key`, and return its answer. Raises CommandFailed.
+
+        The codes in FINAL and `final` are not retried. A cluster that is too old for `needs` fails with INVALID, as
+        nodes that do not know the request do.
+        """
+        body = msgspec.msgpack.encode(fields)
+        deadline = time.monotonic() + STUCK_SECONDS
+        pause = 0.05
+        while True:
+            try:
+                return await self._send(await self._endpoint(key), body)
+            except CommandFailed as failed:
+                self._routes_until = 0.0
+                if needs is not None and await needs_upgrade(self._rest, failed, needs):
+                    raise CommandFailed("INVALID", failed.message) from None
+                if failed.code in FINAL or failed.code in final or time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, 1.0)
+
+    async def _send(self, endpoint: str, body: bytes) -> dict[str, Any]:
+        url = f"{endpoint}/v1/restore/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
+        seconds = transfer_seconds_max(len(body), self._answer_seconds) if self._slow else self._answer_seconds
+        timeout = aiohttp.ClientTimeout(total=seconds, connect=CONNECT_SECONDS)
+        try:
+            async with self._session.post(
+                url, data=io.BytesIO(body), headers={"Content-Type": "application/msgpack"}, timeout=timeout
+            ) as response:
+                answer: dict[str, Any] = await read_answer(response, reading=False)
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            timed_out = isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ConnectionTimeoutError)
+            self._slow |= timed_out
+            self._unreached[endpoint] = time.monotonic() + UNREACHED_SECONDS
+            message = f"no answer from {url}: {describe(error)}"
+            raise CommandFailed("TIMEOUT" if timed_out else "UNREACHABLE", message) from None
+        return answer
+
+    async def _endpoint(self, key: bytes) -> str:
+        """The leader if it is known and reachable; otherwise any endpoint, which forwards the request."""
+        if time.monotonic() > self._routes_until:
+            self._routes_until = time.monotonic() + ROUTES_SECONDS
+            try:
+                self._index = RouteIndex(parse_routes(await self._rest.get("/v1/routes")), self._keyspace)
+            except CommandFailed:
+                self._routes_until = 0.0
+        route = self._index.find(key)
+        leader = self._rest.url(route.leader) if route is not None and route.leader else ""
+        if leader and self._unreached.get(leader, 0.0) < time.monotonic():
+            return leader
+        self._turn += 1
+        return self._rest.endpoints[self._turn % len(self._rest.endpoints)]

@@ -1,0 +1,21 @@
+"""Tells a refusal that lasts until the cluster is upgraded from one that passes.
+
+Both are UNAVAILABLE, and released nodes give no `reason`, so the cluster version decides.
+"""
+
+from __future__ import annotations
+
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import Rest, is_unavailable
+
+
+async def needs_upgrade(rest: Rest, failed: CommandFailed, feature: Feature) -> bool:
+    """False if the cluster version cannot be read, so that the caller keeps trying."""
+    if not is_unavailable(failed):
+        return False
+    try:
+        status = await rest.get("/v1/status")
+    except CommandFailed:
+        return False
+    return not ClusterVersion(status.get("cluster_version", OLDEST)).allows(feature)
