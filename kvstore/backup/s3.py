@@ -1,6 +1,9 @@
 """A store in an S3-compatible bucket. It needs the `s3` extra, so only `location.open_store` imports it.
 
-Invariant: nothing is published until the server has refused a conditional write of the same kind, single or multipart.
+Invariant: a manifest (*.json) is written in one request: with a condition if the server was seen to honour one, and
+           otherwise under `lock`, after checking that the name is free. Without either, nothing is written at all.
+Invariant: other files never replace one that existed when their commit began. Two that commit at the same moment may
+           both succeed, if the server ignores their condition; a manifest has their checksums.
 Invariant: each object carries a random id of its upload. When a retried request finds the name taken, that id tells
            its own first attempt from another writer.
 Invariant: credentials are fetched from a metadata service only on request.
@@ -12,9 +15,11 @@ import base64
 import hashlib
 import os
 import secrets
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Self
 
 import boto3
@@ -27,6 +32,7 @@ from kvstore.backup.store import (
     NAME,
     READ_BYTES,
     AlreadyExists,
+    FileLock,
     StoreError,
     Upload,
     check_folder,
@@ -45,6 +51,14 @@ PROBE = ".conditional-writes"
 UPLOAD_ID = "upload"  # in an object's metadata
 _BELOW_DIGITS = "".join(map(chr, range(ord("0"))))
 _METADATA_PROVIDERS = ("iam-role", "container-role")
+_AWS_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
+_PROBE_TEXT = b"kvstore checks with this object that the server honours If-None-Match.\n"
+_EXPIRED = ("ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "TokenRefreshRequired")
+_CONFLICTS = ("PreconditionFailed", "ConditionalRequestConflict")
+_UNSUPPORTED = ("NotImplemented", "501", "InvalidArgument", "InvalidRequest", "BadRequest", "400")
+
+_check_lock: ContextVar[Callable[[], None]] = ContextVar("check_lock", default=lambda: None)
+"""Called before each attempt at a PUT, because botocore's retries may outlast a lock."""
 
 
 class S3Store:
@@ -53,11 +67,28 @@ class S3Store:
     def __init__(self, bucket: str, prefix: str, *, endpoint: str | None = None, instance_role: bool = False) -> None:
         self.bucket = bucket
         self.prefix = "".join(f"{part}/" for part in prefix.split("/") if part)
-        self._probed: set[bool] = set()  # the values of `multipart`
+        self.lock: FileLock | None = None
+        self._endpoint = endpoint
+        self._instance_role = instance_role
+        self._conditional: bool | None = None
+        self._etag_form: str | None = None
         if not bucket or endpoint == "":
             raise StoreError(
                 "the S3 endpoint is empty" if bucket else "the URL names no bucket: use s3://BUCKET/PREFIX"
             )
+        self._renewing = threading.Lock()
+        self._client_files: object = _aws_files()  # as `_client` read them; None once its credentials were refused
+        self._client = self._new_client()
+
+    @property
+    def client(self) -> Any:
+        """A new one after the AWS files have changed, or the credentials have expired."""
+        with self._renewing:
+            if (files := _aws_files()) != self._client_files:
+                self._client, self._client_files = self._new_client(), files
+            return self._client
+
+    def _new_client(self) -> Any:
         config = Config(
             connect_timeout=CONNECT_SECONDS,
             read_timeout=READ_SECONDS,
@@ -67,14 +98,16 @@ class S3Store:
         )
         try:
             session = botocore.session.get_session()
-            if not instance_role:
+            if not self._instance_role:
                 session.set_config_variable("defaults_mode", "legacy")  # "auto" asks the service for the region
                 for provider in _METADATA_PROVIDERS:
                     session.get_component("credential_provider").remove(provider)
             aws = boto3.Session(botocore_session=session, region_name=os.environ.get("AWS_REGION") or None)
-            self.client = aws.client("s3", endpoint_url=endpoint, config=config)
+            client = aws.client("s3", endpoint_url=self._endpoint, config=config)
         except (BotoCoreError, ValueError) as error:
             raise StoreError(f"{self.url()}: {error}") from None
+        client.meta.events.register("request-created.s3.PutObject", lambda **_: _check_lock.get()())
+        return client
 
     def url(self, name: str = "") -> str:
         return f"s3://{self.bucket}/{self.prefix}{name}"
@@ -89,35 +122,39 @@ class S3Store:
                 "or AWS_PROFILE, or pass --s3-instance-role"
             ) from None
         except (BotoCoreError, ClientError) as error:
+            if isinstance(error, ClientError) and _code(error) in _EXPIRED:
+                self._client_files = None  # a profile's credential_process may have new ones
             raise StoreError(f"{self.url(name)}: {error}") from None
 
     def read(self, name: str) -> Iterator[bytes]:
         """A broken response continues where it stopped: servers drop the connections that a merge leaves idle."""
         key = self.prefix + check_name(name)
-        position, failures = 0, 0
-        resume: dict[str, Any] = {}
+        position, failures, etag, size = 0, 0, "", None
         with self.errors(name):
-            while True:
+            while position != size:
+                resume: dict[str, Any] = {"Range": f"bytes={position}-"} if position else {}
                 try:
                     response = self.client.get_object(Bucket=self.bucket, Key=key, **resume)
                 except ClientError as error:
                     if _code(error) == "NoSuchKey":
                         raise not_found(self.url(name)) from None
                     raise
-                if resume and not response.get("ContentRange", "").startswith(f"bytes {position}-"):
-                    response["Body"].close()
-                    raise StoreError(f"{self.url(name)}: the download broke off, and the server cannot resume it")
-                try:
-                    with closing(response["Body"]) as body:
+                with closing(response["Body"]) as body:
+                    if not resume:
+                        etag, size = response.get("ETag", ""), response.get("ContentLength")
+                    elif not response.get("ContentRange", "").startswith(f"bytes {position}-"):
+                        raise StoreError(f"{self.url(name)}: the download broke off, and the server cannot resume it")
+                    elif not etag or response.get("ETag") != etag:
+                        raise StoreError(f"{self.url(name)}: the download broke off, and the file has changed since")
+                    try:
                         for data in body.iter_chunks(READ_BYTES):
                             position, failures = position + len(data), 0
                             yield data
-                    return
-                except BotoCoreError:
-                    failures += 1
-                    if failures == ATTEMPTS:
-                        raise
-                    resume = {"Range": f"bytes={position}-", "IfMatch": response["ETag"]} if position else {}
+                        return
+                    except Exception as error:  # botocore wraps only some of urllib3's errors, and not those of TLS
+                        failures += 1
+                        if failures == ATTEMPTS:
+                            raise StoreError(f"{self.url(name)}: {error}") from None
 
     def upload(self, name: str) -> Upload:
         return _ObjectUpload(self, check_name(name), replace=False)
@@ -176,25 +213,54 @@ class S3Store:
                         count += 1
         return count
 
-    def probe(self, *, multipart: bool) -> None:
-        """Raises StoreError unless the server refuses to create PROBE twice. The object stays for later runs."""
-        if multipart in self._probed:
-            return
-        for _ in range(2):
-            with _ObjectUpload(self, PROBE, replace=False) as upload, self.errors(PROBE):
-                upload.write(b"kvstore checks with this object that the server honours If-None-Match.\n")
-                try:
-                    upload.send({"IfNoneMatch": "*"}, multipart=multipart)
-                except ClientError as error:
-                    if _code(error) == "PreconditionFailed":
-                        self._probed.add(multipart)
-                        return
-                    if _code(error) != "NotImplemented":
-                        raise
-        raise StoreError(
-            f"{self.url()}: the server does not honour If-None-Match{' in multipart uploads' if multipart else ''}, "
-            "so two followers could overwrite each other; use a server with conditional writes"
-        )
+    def head(self, name: str) -> Any:
+        """None if there is no such object, or a delete marker hides it."""
+        try:
+            return self.client.head_object(Bucket=self.bucket, Key=self.prefix + name)
+        except ClientError as error:
+            if _code(error) in ("404", "NoSuchKey"):
+                return None
+            raise
+
+    def has_conditional_writes(self) -> bool:
+        """Whether the server refuses to create PROBE twice. The object stays for later runs."""
+        if self._conditional is None:
+            with self.errors(PROBE):
+                refusal = self._put_probe(IfNoneMatch="*") or self._put_probe(IfNoneMatch="*")
+            self._conditional = refusal in _CONFLICTS
+        return self._conditional
+
+    def if_match(self, etag: str) -> dict[str, Any]:
+        """The condition in the form that the server accepts, if any. Older versions of Ceph want no quotes."""
+        if self._etag_form is None:
+            own = (self.head(PROBE) or {}).get("ETag", "").strip('"')
+            self._etag_form = next((one for one in ('"{}"', "{}") if not self._put_probe(IfMatch=one.format(own))), "")
+        return {"IfMatch": self._etag_form.format(etag.strip('"'))} if self._etag_form else {}
+
+    def _put_probe(self, **condition: Any) -> str:
+        """The code with which the server refused the condition, or nothing if it stored the object."""
+        request: dict[str, Any] = {"Bucket": self.bucket, "Key": self.prefix + PROBE, "ContentMD5": _md5(_PROBE_TEXT)}
+        try:
+            self.client.put_object(**request, Body=_PROBE_TEXT, **condition)
+        except ClientError as error:
+            if _code(error) in _UNSUPPORTED:
+                self.client.put_object(**request, Body=_PROBE_TEXT)  # raises, unless the condition was the reason
+            elif _code(error) not in _CONFLICTS:
+                raise
+            return _code(error)
+        return ""
+
+
+def _aws_files() -> list[tuple[int, int, int] | None]:
+    """Differs after a change to the credentials file or the configuration file."""
+    found: list[tuple[int, int, int] | None] = []
+    for variable, default in _AWS_FILES.items():
+        try:
+            status = os.stat(os.path.expanduser(os.environ.get(variable, default)))
+            found.append((status.st_ino, status.st_size, status.st_mtime_ns) if status.st_size else None)
+        except OSError:
+            found.append(None)
+    return found
 
 
 def _just_before(name: str) -> str:
@@ -217,12 +283,13 @@ def _md5(data: bytes) -> str:
 
 
 class _ObjectUpload:
-    """One request, or a multipart upload once the data exceeds PART_BYTES."""
+    """One request, or a multipart upload once a file that is not a manifest exceeds PART_BYTES."""
 
     def __init__(self, store: S3Store, name: str, *, replace: bool) -> None:
         self._store = store
-        self._client = store.client
         self._name = name
+        self._url = store.url(name)
+        self._is_manifest = name.endswith(".json")
         self._replace = replace
         self._object: dict[str, Any] = {"Bucket": store.bucket, "Key": store.prefix + name}
         self._metadata = {UPLOAD_ID: secrets.token_hex(16)}
@@ -235,70 +302,94 @@ class _ObjectUpload:
 
     def __exit__(self, *_: object) -> None:
         if self._multipart:
-            with suppress(BotoCoreError, ClientError):  # `clean` gets it later
-                self._client.abort_multipart_upload(**self._object, UploadId=self._multipart)
+            with suppress(StoreError, BotoCoreError, ClientError):  # `clean` gets it later
+                self._store.client.abort_multipart_upload(**self._object, UploadId=self._multipart)
 
     def write(self, data: bytes) -> None:
         self._buffer += data
-        while len(self._buffer) > PART_BYTES:
-            self._store.probe(multipart=True)
+        while len(self._buffer) > PART_BYTES and not self._is_manifest:
+            self._needed_lock()  # refuse before sending much
             with self._store.errors(self._name):
                 self._send_part()
 
+    def commit(self) -> None:
+        lock = self._needed_lock()
+        with self._store.errors(self._name):
+            if lock is None or not self._is_manifest:
+                self._publish(conditional=lock is None)
+                return
+            with lock(self._url) as check:
+                token = _check_lock.set(check)
+                try:
+                    self._publish(conditional=False)
+                finally:
+                    _check_lock.reset(token)
+                if not self._is_own(self._store.head(self._name)):
+                    raise StoreError(f"{self._url} was changed by a writer that does not hold its lock")
+                check()
+
+    def _needed_lock(self) -> FileLock | None:
+        if self._store.has_conditional_writes():
+            return None
+        if self._store.lock is None:
+            raise StoreError(
+                f"{self._store.url()}: the server does not honour If-None-Match, so two writers could overwrite each "
+                "other, and this command takes no lock; use a server with conditional writes"
+            )
+        return self._store.lock
+
+    def _publish(self, *, conditional: bool) -> None:
+        condition = self._condition(conditional=conditional)
+        try:
+            if self._parts:
+                self._complete(condition)
+            else:
+                data = bytes(self._buffer)
+                self._store.client.put_object(
+                    **self._object, Body=data, ContentMD5=_md5(data), Metadata=self._metadata, **condition
+                )
+        except ClientError as error:
+            if _code(error) not in (*_CONFLICTS, "NoSuchUpload", "NoSuchKey"):
+                raise
+            found = self._store.head(self._name)
+            if found is None and self._replace:
+                raise not_found(self._url) from None
+            if found is None:
+                raise
+            if not self._is_own(found):
+                raise AlreadyExists(f"{self._url} already exists") from None
+
+    def _condition(self, *, conditional: bool) -> dict[str, Any]:
+        """Checks it first wherever the server may ignore it."""
+        if self._replace:
+            if (old := self._store.head(self._name)) is None:
+                raise not_found(self._url)
+            return self._store.if_match(old["ETag"]) if conditional else {}
+        if (self._parts or not conditional) and self._store.head(self._name) is not None:
+            raise AlreadyExists(f"{self._url} already exists")
+        return {"IfNoneMatch": "*"} if conditional else {}
+
+    def _is_own(self, found: Any) -> bool:
+        return found is not None and self._metadata[UPLOAD_ID] in found["Metadata"].values()  # the name's case varies
+
     def _send_part(self) -> None:
+        client = self._store.client
         if not self._multipart:
-            self._multipart = self._client.create_multipart_upload(**self._object, Metadata=self._metadata)["UploadId"]
+            self._multipart = client.create_multipart_upload(**self._object, Metadata=self._metadata)["UploadId"]
         data, number = bytes(memoryview(self._buffer)[:PART_BYTES]), len(self._parts) + 1
-        sent = self._client.upload_part(
+        sent = client.upload_part(
             **self._object, UploadId=self._multipart, PartNumber=number, Body=data, ContentMD5=_md5(data)
         )
         self._parts.append({"PartNumber": number, "ETag": sent["ETag"]})
         del self._buffer[:PART_BYTES]
 
-    def send(self, condition: dict[str, Any], *, multipart: bool) -> None:
-        if not multipart:
-            data = bytes(self._buffer)
-            self._client.put_object(
-                **self._object, Body=data, ContentMD5=_md5(data), Metadata=self._metadata, **condition
-            )
-            return
+    def _complete(self, condition: dict[str, Any]) -> None:
         self._send_part()
-        self._client.complete_multipart_upload(
-            **self._object, UploadId=self._multipart, MultipartUpload={"Parts": self._parts}, **condition
-        )
-        self._multipart = ""
-
-    def commit(self) -> None:
-        url, multipart = self._store.url(self._name), bool(self._parts)
-        self._store.probe(multipart=multipart)
-        with self._store.errors(self._name):
-            condition = {"IfNoneMatch": "*"}
-            if self._replace:
-                if (old := self._head()) is None:
-                    raise not_found(url)
-                condition = {"IfMatch": old["ETag"]}
-            try:
-                self.send(condition, multipart=multipart)
-            except ClientError as error:
-                if _code(error) not in (
-                    "PreconditionFailed",
-                    "ConditionalRequestConflict",
-                    "NoSuchUpload",
-                    "NoSuchKey",
-                ):
-                    raise
-                found = self._head()
-                if found is None and self._replace:
-                    raise not_found(url) from None
-                if found is None:
-                    raise
-                if self._metadata[UPLOAD_ID] not in found["Metadata"].values():  # servers differ in the name's case
-                    raise AlreadyExists(f"{url} already exists") from None
-
-    def _head(self) -> Any:
+        request = {**self._object, "UploadId": self._multipart, "MultipartUpload": {"Parts": self._parts}}
         try:
-            return self._client.head_object(**self._object)
+            self._store.client.complete_multipart_upload(**request, **condition)
         except ClientError as error:
-            if _code(error) in ("404", "NoSuchKey"):
-                return None
-            raise
+            if not condition or _code(error) not in _UNSUPPORTED:
+                raise
+            self._store.client.complete_multipart_upload(**request)
+        self._multipart = ""

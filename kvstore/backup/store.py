@@ -3,6 +3,7 @@
 Every call blocks, and a store may be used from several threads. tests/archive/test_stores.py holds all to one contract.
 
 Invariant: a file is visible only when it is complete and durable, and of two uploads to one name exactly one commits.
+           Some buckets promise the latter only for manifests: see s3.py.
 Invariant: FileNotFoundError means that the store answered and has no such file. Any other failure is a StoreError.
 """
 
@@ -14,9 +15,9 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Protocol, Self
+from typing import Protocol, Self, runtime_checkable
 
 from kvstore.backup.encryption import Encryptor, Keys, decrypt
 from kvstore.backup.piece import sync_folder
@@ -80,6 +81,17 @@ class Backend(Store, Protocol):
 
     def replace(self, name: str) -> Upload:
         """Like `upload`, but `commit` replaces the file, or raises FileNotFoundError. Only for a change of keys."""
+
+
+FileLock = Callable[[str], AbstractContextManager[Callable[[], None]]]
+"""Locks the file at a URL, and yields a function that raises StoreError once the lock may have been lost."""
+
+
+@runtime_checkable
+class Lockable(Protocol):
+    """A backend whose server may lack conditional writes. It then writes nothing unless `lock` is set."""
+
+    lock: FileLock | None
 
 
 def check_name(name: str) -> str:

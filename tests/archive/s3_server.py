@@ -3,6 +3,7 @@
 The endpoint and static credentials are always explicit, so no library looks for them elsewhere.
 """
 
+import io
 import json
 import os
 import re
@@ -14,9 +15,12 @@ from pathlib import Path
 
 import boto3
 import pytest
+from botocore.awsrequest import AWSResponse
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
+from urllib3 import HTTPResponse
 
+from kvstore.backup.s3 import S3Store
 from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
@@ -43,6 +47,41 @@ def use_endpoint(monkeypatch, endpoint):
         monkeypatch.delenv(name)
     for name, value in aws_environment(endpoint).items():
         monkeypatch.setenv(name, value)
+
+
+CONDITIONS = ("If-None-Match", "If-Match")
+
+
+def refusal(request, status, code):
+    """An answer for a `before-send` handler to give in place of the server's."""
+    body = io.BytesIO(f"<Error><Code>{code}</Code></Error>".encode())
+    return AWSResponse(request.url, status, {}, HTTPResponse(body, preload_content=False))
+
+
+def imitate(monkeypatch, trait, operations=("PutObject", "CompleteMultipartUpload")):
+    """Stores opened from now on, in this process, see a server that treats conditions differently.
+
+    `trait` is "ignores", "unquoted" (If-Match fails with quotes), or the status and code that refuse any condition.
+    """
+    new_client = S3Store._new_client
+
+    def ignore(request, **_):
+        for name in CONDITIONS:
+            del request.headers[name]
+
+    def refuse(request, **_):
+        if trait == "unquoted":
+            return refusal(request, 412, "PreconditionFailed") if b'"' in request.headers.get("If-Match", b"") else None
+        return refusal(request, *trait) if any(name in request.headers for name in CONDITIONS) else None
+
+    def changed(store):
+        client = new_client(store)
+        event, handler = ("before-sign", ignore) if trait == "ignores" else ("before-send", refuse)
+        for operation in operations:
+            client.meta.events.register(f"{event}.s3.{operation}", handler)
+        return client
+
+    monkeypatch.setattr(S3Store, "_new_client", changed)
 
 
 def _command(weed, folder, port):

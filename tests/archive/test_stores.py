@@ -3,6 +3,7 @@
 import errno
 import io
 import itertools
+import json
 import os
 import random
 import socket
@@ -15,6 +16,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from botocore.response import StreamingBody
+from urllib3.exceptions import SSLError
 
 from kvstore.archive.rekey import rekey_file
 from kvstore.backup import s3
@@ -23,7 +25,7 @@ from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, 
 from kvstore.backup.location import open_store
 from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, SubStore, put
 from kvstore.base.limits import MIB
-from tests.archive.s3_server import s3_server, s3_url, use_endpoint  # noqa: F401
+from tests.archive.s3_server import ACCESS_KEY, SECRET_KEY, imitate, refusal, s3_server, s3_url, use_endpoint  # noqa: F401
 
 OLD, NEW = b"o" * 32, b"n" * 32
 LARGE = random.Random(1).randbytes(s3.PART_BYTES + 1_000)
@@ -254,15 +256,88 @@ def test_s3_without_the_extra_says_what_to_install(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("operation", "data"), [("PutObject", b"1"), ("CompleteMultipartUpload", LARGE)], ids=len)
-def test_a_server_that_ignores_the_condition_is_refused(bucket, operation, data):
-    def ignore(params, **_):
-        del params["IfNoneMatch"]
+@pytest.mark.parametrize("trait", ["ignores", (501, "NotImplemented")], ids=str)
+def test_multipart_uploads_need_no_condition(request, monkeypatch, trait):
+    imitate(monkeypatch, trait, ["CompleteMultipartUpload"])
+    bucket = request.getfixturevalue("bucket")
+    for name in ("piece", "manifest.json"):
+        create(bucket, name, LARGE)
+        with pytest.raises(AlreadyExists):
+            create(bucket, name, LARGE + b"!")
+        assert get(bucket, name) == LARGE
+    assert ["-" in bucket.head(name)["ETag"] for name in ("piece", "manifest.json")] == [True, False]  # in parts?
 
-    bucket.client.meta.events.register(f"provide-client-params.s3.{operation}", ignore)
-    with pytest.raises(StoreError, match="does not honour If-None-Match"):
-        create(bucket, "a", data)
+
+@pytest.mark.slow
+def test_a_replacement_keeps_its_condition_where_etags_have_no_quotes(request, monkeypatch):
+    imitate(monkeypatch, "unquoted")
+    bucket = request.getfixturevalue("bucket")
+    put(EncryptedStore(bucket, Keys([OLD])), "a", b"1")
+    assert rekey_file(bucket, "a", Keys([NEW, OLD]))
+    assert get(EncryptedStore(bucket, Keys([NEW])), "a") == b"1"
+    bucket.client.meta.events.register("before-call.s3.PutObject", lambda **_: bucket.delete("a"))
+    assert not rekey_file(bucket, "a", Keys([OLD, NEW]))
     assert bucket.list() == []
+
+
+@pytest.mark.slow
+def test_a_versioned_bucket_shows_only_current_versions(bucket):
+    bucket.client.create_bucket(Bucket="versioned")
+    bucket.client.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
+    backend = open_store("s3://versioned/archive")
+    store = EncryptedStore(backend, Keys([OLD]))
+    for name in ("a/1", "a/2"):
+        put(store, name, b"first")
+    store.delete("a/1")
+    assert store.list() == ["a/2"]
+    with pytest.raises(FileNotFoundError):
+        get(store, "a/1")
+    put(store, "a/1", b"second")
+    with pytest.raises(AlreadyExists):
+        put(store, "a/1", b"third")
+    assert rekey_file(backend, "a/1", Keys([NEW, OLD]))
+    assert get(EncryptedStore(backend, Keys([NEW])), "a/1") == b"second"
+    assert len(bucket.client.list_object_versions(Bucket="versioned", Prefix="archive/a/1")["Versions"]) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["file", "process"])
+def test_renewed_credentials_are_used_without_a_restart(bucket, monkeypatch, tmp_path, source):
+    path, config = tmp_path / "credentials", tmp_path / "config"
+
+    def issue(key):
+        if source == "file":
+            path.write_text(f"[backups]\naws_access_key_id={key}\naws_secret_access_key={SECRET_KEY}\n")
+        else:
+            path.write_text(json.dumps({"Version": 1, "AccessKeyId": key, "SecretAccessKey": SECRET_KEY}))
+
+    put(bucket, "a", b"1")
+    config.write_text(f"[profile backups]\ncredential_process = cat {path}\n")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_PROFILE", "backups")
+    monkeypatch.setenv(
+        *(("AWS_SHARED_CREDENTIALS_FILE", str(path)) if source == "file" else ("AWS_CONFIG_FILE", str(config)))
+    )
+    issue("withdrawn")
+    store = open_store(bucket.url())
+    if source == "process":  # nothing shows the change until the server refuses
+        with pytest.raises(StoreError, match="InvalidAccessKeyId"):
+            store.list()
+    issue(ACCESS_KEY)
+    assert store.list() == ["a"]
+
+
+@pytest.mark.slow
+def test_another_refusal_is_not_taken_for_a_lack_of_conditions(bucket):
+    answers = [(400, "IncompleteBody")] + [(400, "InvalidRequest")] * 2
+    bucket.client.meta.events.register(
+        "before-send.s3.PutObject", lambda request, **_: refusal(request, *answers.pop()) if answers else None
+    )
+    for code in ("InvalidRequest", "IncompleteBody"):
+        with pytest.raises(StoreError, match=code):
+            bucket.has_conditional_writes()
+    assert bucket.has_conditional_writes()
 
 
 @pytest.mark.slow
@@ -274,7 +349,7 @@ def test_a_retry_after_a_lost_response_is_not_a_conflict(bucket, operation, data
         statuses.append(response[0].status_code)
         return 0 if attempts == 1 else None
 
-    bucket.probe(multipart=data is LARGE)
+    assert bucket.has_conditional_writes()
     bucket.client.meta.events.register_first(f"needs-retry.s3.{operation}", lose_first)
     create(bucket, "a", data)
     assert len(statuses) == 2 and statuses[0] == 200
@@ -298,15 +373,28 @@ def test_a_range_costs_what_it_returns(bucket, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket):
+@pytest.mark.parametrize("error", [None, SSLError("bad record mac")], ids=["closed", "tls"])
+def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket, error):
     data, limit = LARGE[:1_000], 150
 
+    class Broken(io.BytesIO):
+        def read(self, size):
+            if not (block := super().read(size)) and error:
+                raise error
+            return block
+
     def cut_short(parsed, **_):
-        parsed["Body"] = StreamingBody(io.BytesIO(parsed["Body"].read()[:limit]), parsed["ContentLength"])
+        parsed["Body"] = StreamingBody(Broken(parsed["Body"].read()[:limit]), parsed["ContentLength"])
 
     create(bucket, "a", data)
     bucket.client.meta.events.register("after-call.s3.GetObject", cut_short)
     assert get(bucket, "a") == data
+    blocks = bucket.read("a")
+    next(blocks)
+    bucket.delete("a")
+    create(bucket, "a", data[::-1])
+    with pytest.raises(StoreError, match="has changed"):
+        next(blocks)
     limit = 0
     with pytest.raises(StoreError):
         get(bucket, "a")

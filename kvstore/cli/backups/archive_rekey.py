@@ -7,9 +7,11 @@ import functools
 import click
 
 from kvstore.archive.rekey import rekey_file
-from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.encryption import KeyMismatch, Keys
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Backend
 from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import counted, print_json
@@ -25,12 +27,22 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
     """Encrypt every file of the archive at URL with the first key of --encryption-key-file.
 
     Restart the follower with that key file first. Afterwards the archive needs no other key. Safe to interrupt and
-    rerun. No cluster is needed.
+    rerun. No cluster is needed, unless the bucket has no conditional writes.
     """
     keys = storage.keys
     if keys is None:
         raise click.UsageError("rekey needs --encryption-key-file, with the new key first and the old ones below it")
     backend = storage.backend(url)
+    async with writing(target, backend, url):
+        files, changed = await _convert_all(backend, url, keys)
+    if target.json:
+        print_json({"url": url, "key": keys.ids[0], "files": files, "changed": changed})
+    else:
+        click.echo(f"{url} needs only key {keys.ids[0]}: {changed:,} of {counted(files, 'file')} encrypted again")
+
+
+async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int]:
+    """The number of files, and of those that had another key."""
     names = await in_daemon_thread(backend.list)
     if not names:
         raise CommandFailed("INVALID", f"{url} holds no archive")
@@ -57,7 +69,4 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
         code = first.code if isinstance(first, KeyMismatch) else "DAMAGED"
         message = f"{counted(len(problems), 'file')} of {len(names):,} could not be converted: {first}"
         raise CommandFailed(code, message, fields={"problems": [str(one) for one in problems]})
-    if target.json:
-        print_json({"url": url, "key": keys.ids[0], "files": len(names), "changed": changed})
-    else:
-        click.echo(f"{url} needs only key {keys.ids[0]}: {changed:,} of {counted(len(names), 'file')} encrypted again")
+    return len(names), changed
