@@ -43,6 +43,7 @@ class Feature(StrEnum):
     HOSTS = "draining, checking or removing a whole host"
     SELF_REPLACEMENT = "replacing a node that has lost its data directory"
     INVENTORY = "requiring an inventory in every data file, and verifying a leader's copy before a rebuild"
+    YIELDING_PINS = "keeping history for a backup or a rewind without refusing writes"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -63,6 +64,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.HOSTS: "0.4.0",
     Feature.SELF_REPLACEMENT: "0.5.0",
     Feature.INVENTORY: "0.5.0",
+    Feature.YIELDING_PINS: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -25,7 +25,7 @@ from kvstore.state.command import (
     Write,
     decode_payload,
 )
-from kvstore.state.maintenance import Activate
+from kvstore.state.maintenance import RULES_NEWEST, RULES_SINCE, Activate
 from kvstore.storage.protocol import LogWrite
 from raft import EntryKind
 
@@ -35,7 +35,7 @@ _MAINTAIN = b"\x96\x12"  # how every Maintain command starts: an array of six, a
 
 def learn_from_entries(version: ClusterVersion, writes: Iterable[LogWrite]) -> None:
     """Call before submitting `writes`. Raises StorageFault."""
-    if version.allows(Feature.FAIRNESS):
+    if version.allows(RULES_SINCE[RULES_NEWEST]):
         return
     for write in writes:
         for entry in write.entries:
@@ -53,6 +53,6 @@ def learn_from_snapshot(version: ClusterVersion, senders: str) -> None:
 
 def _first_version(command: Command) -> str:
     """New operations and steps need no check of their own: the shard's activation precedes them."""
-    if type(command) is Maintain and Activate in map(type, command.steps()):
-        return SINCE[Feature.FAIRNESS]
+    if type(command) is Maintain and (rules := [step.rules for step in command.steps() if type(step) is Activate]):
+        return SINCE[RULES_SINCE.get(max(rules), RULES_SINCE[RULES_NEWEST])]
     return OLDEST if type(command) in _COMMANDS_OF_0_2 else SINCE[Feature.HISTORY]

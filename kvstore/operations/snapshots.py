@@ -3,8 +3,8 @@
 Callers send TakeSnapshot or RenewSnapshot as a read, alone in its frame, and the receiving node carries it out. They
 then read with GetAt and ScanAt at the position's revisions.
 
-A *cut* is a snapshot for the archive. While its pin lasts, every change takes a revision, even that of a TTL or of the
-list of leases (state/change_log.py). Its position therefore also fixes those.
+A *cut* is a snapshot for a backup or an archive. While its pin lasts, every change takes a revision, even that of a TTL
+or of the list of leases (state/change_log.py). Its position therefore also fixes those. Its pin yields (state/pins.py).
 """
 
 from __future__ import annotations

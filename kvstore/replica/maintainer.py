@@ -11,14 +11,24 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MEMTABLE_BYTES_MAX, MIB
-from kvstore.base.versions import Feature
+from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.replica.backlog import FINISHING
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure, DeleteMore, Expire, ExpireLeases, Step
+from kvstore.state.maintenance import (
+    RULES_NEWEST,
+    RULES_SINCE,
+    Activate,
+    Compact,
+    Configure,
+    DeleteMore,
+    Expire,
+    ExpireLeases,
+    Step,
+)
 from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
@@ -77,9 +87,9 @@ class Maintainer:
         wanted, current = self._environment.keyspace_settings.of(state.descriptor.keyspace), state.settings
         if wanted is None:
             return False
-        if state.rules < RULES_0_4 and self._environment.cluster_version.allows(Feature.FAIRNESS):
+        if state.rules < RULES_NEWEST and state.rules < (rules := _allowed_rules(self._environment.cluster_version)):
             settings = wanted if current is None or _replaces(wanted, current) else current
-            return self._stage_once(state, term, Activate(settings, RULES_0_4))
+            return self._stage_once(state, term, Activate(settings, rules))
         if wanted is self._settled[0] and current is self._settled[1]:
             return False
         if current is None:
@@ -97,6 +107,10 @@ class Maintainer:
         self._configuring = attempt
         self.stage(state, step)
         return True
+
+
+def _allowed_rules(version: ClusterVersion) -> int:
+    return max([rules for rules, feature in RULES_SINCE.items() if version.allows(feature)], default=0)
 
 
 def _replaces(wanted: Settings, current: Settings) -> bool:

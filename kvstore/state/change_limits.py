@@ -25,7 +25,7 @@ REPLACES_TOO_MUCH: Final = Failure(
 )
 PINS_FULL: Final = Failure(
     int(Code.OVERLOADED),
-    "An open snapshot or backup cannot keep more old values; retry this large write when it ends.",
+    "An open snapshot cannot keep more old values; retry this large write when it ends.",
     reason="share_exceeded",
 )
 CHANGES_TOO_LARGE: Final = Failure(

@@ -15,6 +15,7 @@ Invariant: with `grace`, a large entry counts towards the size limit only after 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -172,15 +173,20 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         )
 
     def _is_pinned(self, span: Span) -> bool:
-        return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in self.pins)
+        return _keeps(self.pins, span)
 
-    def pin_room(self, settings: Settings) -> int:
-        """How many more bytes of large changes the pins can keep. The rest of their allowance is for small ones."""
+    def pin_room(self, settings: Settings, pins: Pins) -> int:
+        """How many more bytes of large changes these pins can keep. The rest of their allowance is for small ones.
+
+        What only other pins keep does not count: it is older, so `compacted` drops it first.
+        """
+        if not pins:
+            return sys.maxsize
         size_max = settings.history_bytes + PINNED_BYTES_MAX // 2
         if size_max - self.size >= PINNED_BYTES_MAX // 4:  # as much as one entry uses, so no need to be exact
             return size_max - self.size
         spans = sorted(self.spans, key=_age)
-        first = next((at for at, span in enumerate(spans) if self._is_pinned(span)), len(spans))
+        first = next((at for at, span in enumerate(spans) if _keeps(pins, span)), len(spans))
         return size_max - sum(span.size for span in spans[first:])
 
     def due_at(self, settings: Settings) -> int | None:
@@ -247,6 +253,10 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         floor = Position(self.floors + right.floors, right.end)
         since = self.since and right.since and max(self.since, right.since)
         return _history(floor, list({*self.spans, *right.spans}), self.pins + right.pins, since)
+
+
+def _keeps(pins: Pins, span: Span) -> bool:
+    return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in pins)
 
 
 def _age(span: Span) -> tuple[int, Span]:

@@ -4,6 +4,8 @@ Invariant: every action may be repeated or arrive late, because a pin's revision
 Invariant: a pin affects only how long history is kept. Whether a read is possible depends on the history itself.
 Invariant: under the rules of 0.4, the time between the last entry of one leader and the first of the next is not
            charged to a pin, since its holder may have been unable to renew it.
+Invariant: under the rules of 0.5, only the pin of a user's snapshot makes large writes wait. Every other pin *yields*:
+           it is lost once the history outgrows what pins may keep.
 """
 
 from __future__ import annotations
@@ -40,6 +42,10 @@ class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown
     @property
     def cut(self) -> bool:
         """Whether it makes the shard record notes (change_log.py)."""
+        return self.id[PIN_ID_BYTES:] == CUT
+
+    @property
+    def yields(self) -> bool:
         return len(self.id) > PIN_ID_BYTES
 
 

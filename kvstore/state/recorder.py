@@ -24,7 +24,7 @@ from kvstore.state import change_limits, change_log, pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
 from kvstore.state.history import History
-from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure
+from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate, Compact, Configure
 from kvstore.state.reader import NOT_ACTIVATED
 
 _NO_GROWTH = (0, 0, 0)
@@ -95,7 +95,8 @@ class Recorder:
             if self._room > 0 or settings.retains or pinned:
                 log.full_bytes = change_limits.ENTRY_REPLACED_BYTES_MAX - self._replaced
             if history is not None and pinned:
-                log.pin_room = history.pin_room(settings) - self._growth[2]  # exact within the headroom
+                firm = tuple([pin for pin in pinned if not pin.yields]) if executor.rules >= RULES_0_5 else pinned
+                log.pin_room = history.pin_room(settings, firm) - self._growth[2]  # exact within the headroom
         elif settings.etcd and settings.retains:
             log.full_bytes = change_log.PREVIOUS_BYTES_MAX - change_log.REVISION_BYTES_MAX
 

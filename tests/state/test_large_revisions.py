@@ -16,12 +16,12 @@ from kvstore.operations import (
     Txn,
     encode,
 )
-from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.snapshots import ChangePin, PinCut
 from kvstore.operations.two_phase import Attempt, Prepare, Resolve
 from kvstore.state import change_limits, change_log, history
 from kvstore.state.command import Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure, Expire
+from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate, Compact, Configure, Expire
 from kvstore.storage.planes import TIMERS
 from tests.state.machine import PREFIX, STAMP, Machine, codes, write
 from tests.state.test_history import AMPLE
@@ -169,3 +169,31 @@ def test_large_writes_wait_for_a_snapshot_that_they_would_end(monkeypatch):
     assert old_value(machine, KEYS[0], pinned) == bytes(MIB)
     machine.plain(ChangePin(0, b"", b"", 0, bytes(16)))
     assert codes(machine.plain(WIPE)) == [None]
+
+
+def replace_three_mib(machine):
+    return codes(machine.plain(Batch(0, [Put(0, key, bytes(MIB)) for key in KEYS[:3]])))[0]
+
+
+def test_a_cut_yields_to_large_writes_from_the_activation_on(monkeypatch):
+    monkeypatch.setattr(history, "PINNED_BYTES_MAX", 24 * MIB)
+    machine, _ = filled(3, MIB, Settings(1, 0, 0))
+    machine.plain(PinCut(0, b"", b"", 60_000, bytes(16), True))
+    assert [replace_three_mib(machine) for _ in range(3)] == [None, None, Code.OVERLOADED]
+    machine.entry(Maintain.of(1, [Activate(Settings(1, 0, 0), RULES_0_5)]))
+    assert [replace_three_mib(machine) for _ in range(4)] == [None] * 4
+    assert codes(machine.plain(ChangePin(0, b"", b"", 60_000, bytes(16)))) == [Code.COMPACTED]
+    assert machine.state.history.size == 0
+
+
+def test_a_snapshot_has_its_whole_allowance_and_outlives_an_older_cut(monkeypatch):
+    monkeypatch.setattr(history, "PINNED_BYTES_MAX", 24 * MIB)
+    machine, _ = filled(3, MIB, Settings(1, 0, 0))
+    machine.entry(Maintain.of(1, [Activate(Settings(1, 0, 0), RULES_0_5)]))
+    machine.plain(PinCut(0, b"", b"", 60_000, b"c" * 16, True))
+    assert [replace_three_mib(machine) for _ in range(3)] == [None] * 3
+    (pinned,) = machine.plain(ChangePin(0, b"", b"", 60_000, b"s" * 16, True))
+    machine.plain(Put(0, b"other", b"newer"))
+    assert [replace_three_mib(machine) for _ in range(3)] == [None, None, Code.OVERLOADED]
+    assert [pin.id for pin in machine.state.history.pins] == [b"s" * 16]
+    assert old_value(machine, b"other", pinned) == b"new"
