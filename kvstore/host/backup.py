@@ -6,6 +6,7 @@ that index, the data is read chunk by chunk from one LMDB read transaction. An i
 Invariant: range, revision, data and timers come from the same applied index, with no large delete in progress.
 Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. Keyspaces share them.
            The caller must close its backup within a bounded time.
+Invariant: a slow reader loses its backup before the pages that it holds use up the disk (`protect_disk`).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.limits import MIB
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
 from kvstore.base.shares import Shares
 from kvstore.host.backup_source import PieceSource
@@ -45,6 +47,8 @@ OPEN_MAX = 8  # so one keyspace can have four
 BARRIER_MS = 5_000
 FLUSH_SECONDS_MAX = 30.0
 DELETION_SECONDS_MAX = 20.0  # then the caller gets UNAVAILABLE
+GROWTH_ROOM_DIVISOR = 4  # while a backup is open, the state file may grow by this part of the disk's remaining room
+GROWTH_BYTES_MIN = 16 * MIB  # or by this much, so that a full disk can still be backed up
 
 
 class ShardBackup:
@@ -60,9 +64,12 @@ class ShardBackup:
         self.taken_ms = owner.environment.clock.wall_ms()
         self.start, self.end = source.start, source.end
         self.image: ShardImage = source.image
+        self._aborted = False
 
     @contextmanager
     def _reporting_damage(self) -> Iterator[None]:
+        if self._aborted:
+            raise SnapshotLost("the piece was read too slowly for the node's free disk space")
         try:
             yield
         except DamagedRecord as error:
@@ -94,12 +101,22 @@ class ShardBackup:
             return self._source.attributes(keys)
 
     def leases(self) -> Iterator[list[LeaseGrant]]:
-        with self._reporting_damage():
-            yield from self._source.leases()
+        steps = self._source.leases()
+        while True:
+            with self._reporting_damage():
+                if (step := next(steps, None)) is None:
+                    return
+            yield step
+
+    def abort(self) -> None:
+        """Release the transaction without waiting for the reader, whose next call raises SnapshotLost."""
+        if not self._aborted:
+            self._aborted = True
+            self._source.close()
 
     def close(self) -> None:
-        self._source.close()
-        self._owner.closed(self.descriptor.keyspace)
+        self.abort()
+        self._owner.closed(self)
 
 
 class ShardBackups:
@@ -109,6 +126,7 @@ class ShardBackups:
         self._host = host
         self.environment = host.environment
         self._open = Shares(OPEN_MAX)
+        self._opened_at: dict[ShardBackup, int] = {}  # the size of the state file when each reader began
 
     @property
     def open_count(self) -> int:
@@ -118,7 +136,7 @@ class ShardBackups:
         """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""
         async with self._opening(shard, is_increment=False) as (replica, barrier):
-            return ShardBackup(self, replica, await self._flushed(replica, barrier, start, end))
+            return self._watched(ShardBackup(self, replica, await self._flushed(replica, barrier, start, end)))
 
     async def open_increment(
         self, shard: int, start: bytes, end: bytes, *, since: int, revision: int, pin: bytes
@@ -139,7 +157,21 @@ class ShardBackups:
         except BaseException:
             backup.close()
             raise
+        return self._watched(backup)
+
+    def _watched(self, backup: ShardBackup) -> ShardBackup:
+        self._opened_at[backup] = self._used_bytes()
         return backup
+
+    def _used_bytes(self) -> int:
+        return self.environment.state_store.sizes()["used_bytes"]
+
+    def protect_disk(self, room_bytes: int) -> None:
+        """Abort the backups during which the state file has grown too much, given the room until the disk is full."""
+        allowed = max(GROWTH_BYTES_MIN, room_bytes // GROWTH_ROOM_DIVISOR)
+        for backup, opened_at in self._opened_at.items():
+            if self._used_bytes() - opened_at > allowed:
+                backup.abort()
 
     @asynccontextmanager
     async def _opening(self, shard: int, *, is_increment: bool) -> AsyncIterator[tuple[Replica, int]]:
@@ -157,11 +189,12 @@ class ShardBackups:
             with reading(replica):
                 yield replica, barrier
         except BaseException:
-            self.closed(keyspace)
+            self._open.add(keyspace, -1)
             raise
 
-    def closed(self, keyspace: int) -> None:
-        self._open.add(keyspace, -1)
+    def closed(self, backup: ShardBackup) -> None:
+        self._opened_at.pop(backup, None)
+        self._open.add(backup.descriptor.keyspace, -1)
 
     def on_damage(self, replica: Replica, error: DamagedRecord) -> None:
         if self._lives(replica):

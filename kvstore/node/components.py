@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ class NodeStores:
     format_damage: str = ""  # what was wrong with FORMAT, which has been written again
     file_watch: FileWatch | None = None
     exclude_earlier_releases: Callable[[], None] = lambda: None
+    room_bytes: Callable[[], int] = lambda: sys.maxsize  # until the disk is full, as of the last `is_full`
 
 
 class MemberStore(Protocol):

@@ -368,7 +368,7 @@ class Node:
             self._spawn(self.etcd.urls.run(), "etcd-urls")
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores, scrubber: Scrubber) -> None:
-        self._spawn(watch_disk(self.host, environment, stores), "disk-watch")
+        self._spawn(watch_disk(self.host, environment, stores, self.admin.backups), "disk-watch")
         self._spawn(scrubber.run(), "scrub")
         self._spawn(scrubber.watch_writers(), "writer-watch")
         self.exits.callback(asyncio.get_running_loop().call_later(STABLE_SECONDS, stores.on_stable).cancel)
@@ -421,6 +421,7 @@ class Node:
             directory.format_damage,
             file_watch,
             directory.exclude_earlier_releases,
+            lambda: watch.room_bytes,
         )
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:

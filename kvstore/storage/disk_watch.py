@@ -65,6 +65,7 @@ class DiskWatch:
         self._polls_until_retry = 0
         self.full = False
         self.free_bytes = 0  # as of the last poll
+        self.room_bytes = 0  # how much of that may be used before the disk counts as full
 
     def poll(self, reusable_bytes: int = 0) -> bool:
         """Return whether to refuse writes. Raises OSError if the directory is missing."""
@@ -72,6 +73,7 @@ class DiskWatch:
         bound = max(self._free_bytes_min, int(total * self._free_fraction_min))
         margin = int(bound * _MARGIN_FRACTION)
         available = self.free_bytes + min(reusable_bytes, bound // 2)
+        self.room_bytes = max(0, self.free_bytes - bound)
         if available < bound:
             self.full = True
         elif available >= bound + margin:
