@@ -53,7 +53,7 @@ from kvstore.client.quantities import LeaseRef, int64, lease_id, ttl_ms
 from kvstore.client.ranges import PageOptions
 from kvstore.client.renewer import Renewer
 from kvstore.client.runtime import NOT_OPEN, Runtime
-from kvstore.client.snapshot import ScanOptions, Snapshot
+from kvstore.client.snapshot import HistoryPin, ScanOptions, Snapshot
 from kvstore.client.submitter import Submitter, staleness_ms
 from kvstore.client.transact import Call
 from kvstore.client.transaction import Transaction, run
@@ -659,6 +659,20 @@ class Client:
     ) -> Snapshot:
         """A read-only view of a prefix, [start, end) or the whole keyspace, as of the moment it is entered."""
         return Snapshot(self, self._opened(), *range_of(prefix, start, end), timeout)
+
+    def keep_history(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        timeout: float | None = None,
+    ) -> HistoryPin:
+        """Inside this block, the history that a range has on entry does not expire. Use it around a long `scan_at`.
+
+        It delays no write, and ends early if the history outgrows its limit by 256 MiB. Needs cluster version 0.5.0.
+        """
+        return HistoryPin(self, self._opened(), *range_of(prefix, start, end), timeout)
 
     async def routes(self, *, timeout: float | None = None) -> list[Route]:
         """Fetch the keyspace's shards and their leaders from a node, in key order."""

@@ -27,6 +27,7 @@ from kvstore.operations import Found, Item
 from kvstore.operations.past import ScanPast
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
+    KeepHistory,
     PageAt,
     RenewSnapshot,
     ScanAt,
@@ -56,16 +57,15 @@ class ScanOptions(RangeOptions, total=False):
     page_bytes: int
 
 
-class Snapshot:
-    """Taken on entry, renewed in the background and released on exit. The methods work like those of `Client`.
+class HistoryPin:
+    """Keeps a range's history from expiring. Taken on entry, renewed in the background and released on exit."""
 
-    Omitted range bounds are the snapshot's own. Reads raise Invalid outside its range, and Compacted once it is lost.
-    """
+    _TAKE: type[TakeSnapshot] = KeepHistory
 
     def __init__(self, owner: object, submitter: Submitter, start: bytes, end: bytes, timeout: float | None) -> None:
         self._owner = owner  # a client that is garbage collected closes
         self._submitter = submitter
-        self._request = TakeSnapshot(0, start, end, SNAPSHOT_TTL_MS)
+        self._request = self._TAKE(0, start, end, SNAPSHOT_TTL_MS)
         check_snapshot_operation(self._request)
         self._timeout = timeout
         self._token: SnapshotToken | None = None
@@ -88,6 +88,23 @@ class Snapshot:
             self._renewing.cancel()
             with suppress(KVError, RuntimeError):  # it expires anyway; RuntimeError: the client is closed
                 await _send(self._submitter, release, RELEASE_SECONDS)
+
+    def _opened(self) -> SnapshotToken:
+        if self._token is None:
+            raise RuntimeError("the snapshot is not open: use it inside its `with` block")
+        return self._token
+
+    def _renewal(self, ttl_ms: int) -> RenewSnapshot:
+        return RenewSnapshot(0, self._request.start, self._request.end, ttl_ms, self._opened().encode())
+
+
+class Snapshot(HistoryPin):
+    """Taken on entry, renewed in the background and released on exit. The methods work like those of `Client`.
+
+    Omitted range bounds are the snapshot's own. Reads raise Invalid outside its range, and Compacted once it is lost.
+    """
+
+    _TAKE = TakeSnapshot
 
     @property
     def token(self) -> str:
@@ -126,19 +143,11 @@ class Snapshot:
             total += len((await pages.read()).items)
         return total
 
-    def _opened(self) -> SnapshotToken:
-        if self._token is None:
-            raise RuntimeError("the snapshot is not open: use it inside its `with` block")
-        return self._token
 
-    def _renewal(self, ttl_ms: int) -> RenewSnapshot:
-        return RenewSnapshot(0, self._request.start, self._request.end, ttl_ms, self.token)
+class SyncHistoryPin:
+    """The blocking form of `HistoryPin`."""
 
-
-class SyncSnapshot:
-    """The blocking form of `Snapshot`."""
-
-    def __init__(self, snapshot: Snapshot, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+    def __init__(self, snapshot: HistoryPin, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         self._snapshot = snapshot
         self._wait = wait
 
@@ -149,6 +158,12 @@ class SyncSnapshot:
     def __exit__(self, *_: object) -> None:
         with suppress(RuntimeError):  # the client is closed
             self._wait(self._snapshot.__aexit__())
+
+
+class SyncSnapshot(SyncHistoryPin):
+    """The blocking form of `Snapshot`."""
+
+    _snapshot: Snapshot
 
     @property
     def token(self) -> str:
@@ -239,7 +254,7 @@ async def _send(submitter: Submitter, operation: TakeSnapshot | RenewSnapshot, t
     return await submitter.submit(operation, operation.start, LINEARIZABLE, None, timeout)
 
 
-async def _renew(snapshot: weakref.ref[Snapshot], submitter: Submitter, renewal: RenewSnapshot) -> None:
+async def _renew(snapshot: weakref.ref[HistoryPin], submitter: Submitter, renewal: RenewSnapshot) -> None:
     while True:
         await asyncio.sleep(RENEW_SECONDS)
         if snapshot() is None or submitter.dispatcher.closed:

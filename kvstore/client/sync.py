@@ -38,7 +38,7 @@ from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
 from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.ranges import PageOptions
-from kvstore.client.snapshot import ScanOptions, SyncSnapshot
+from kvstore.client.snapshot import ScanOptions, SyncHistoryPin, SyncSnapshot
 from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW, Submitter
 from kvstore.client.transact import Call
 from kvstore.client.transaction import SyncTransaction, run_blocking
@@ -453,6 +453,17 @@ class SyncClient:
         timeout: float | None = None,
     ) -> SyncSnapshot:
         return SyncSnapshot(self._client.snapshot(prefix=prefix, start=start, end=end, timeout=timeout), self._wait)
+
+    def keep_history(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        timeout: float | None = None,
+    ) -> SyncHistoryPin:
+        pin = self._client.keep_history(prefix=prefix, start=start, end=end, timeout=timeout)
+        return SyncHistoryPin(pin, self._wait)
 
     def routes(self, *, timeout: float | None = None) -> list[Route]:
         return self._wait(self._client.routes(timeout=timeout))

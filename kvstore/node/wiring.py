@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from kvstore.admin.merges import MergeAdmin
 from kvstore.node.gossip import NodeGossip
 from kvstore.operations import Batch, Txn
-from kvstore.operations.snapshots import CheckCut, RenewSnapshot, TakeCut, TakeSnapshot
+from kvstore.operations.snapshots import CheckCut, KeepHistory, RenewSnapshot, TakeCut, TakeSnapshot
 from kvstore.operations.turns import TakeTurn
 from kvstore.placement.coordinator import Coordinator as NodeCoordinator
 from kvstore.placement.service import PlacementService
@@ -76,5 +76,6 @@ def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     handlers.add(RenewSnapshot, snapshots.renew)
     handlers.add(TakeCut, snapshots.take)
     handlers.add(CheckCut, snapshots.check)
+    handlers.add(KeepHistory, snapshots.take)
 
     return handlers

@@ -45,6 +45,7 @@ from kvstore.operations.snapshots import (
     ChangePin,
     PageAt,
     PinCut,
+    PinHistory,
     SnapshotRead,
     SnapshotTaken,
 )
@@ -75,6 +76,7 @@ Mutation = (
     | TwoPhaseOperation
     | ChangePin
     | PinCut
+    | PinHistory
     | LeaseMutation
     | EtcdMutation
 )

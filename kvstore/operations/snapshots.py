@@ -81,6 +81,14 @@ class ReadPin(OfRange, tag=53, gc=False):
     pin: bytes
 
 
+class KeepHistory(TakeSnapshot, tag=56, gc=False):
+    """Pins the history that the range already has. Its token serves only to renew and release that pin."""
+
+
+class PinHistory(ChangePin, tag=57, gc=False):
+    """Creates the pin of KeepHistory. ChangePin renews and removes it."""
+
+
 class ScanAt(Scan, tag=43, gc=False):
     """A Scan at a past revision. Returns PageAt, or None if the shard has more history to read: send it again."""
 
@@ -97,7 +105,7 @@ class SnapshotTaken(msgspec.Struct, array_like=True, tag=21, gc=False, frozen=Tr
     token: str
 
 
-SnapshotRead = TakeSnapshot | RenewSnapshot | TakeCut | CheckCut | ReadPin | ScanAt
+SnapshotRead = TakeSnapshot | RenewSnapshot | TakeCut | CheckCut | KeepHistory | ReadPin | ScanAt
 
 
 class SnapshotToken(NamedTuple):

@@ -339,6 +339,8 @@ TRAITS: dict[type, Traits] = {
     snapshots.CheckCut: replace(_SNAPSHOT, results=(int,), since=Feature.ARCHIVE),
     snapshots.PinCut: replace(_PIN, priority=Priority.RENEWAL, since=Feature.ARCHIVE),
     snapshots.ReadPin: replace(_PIN, since=Feature.ARCHIVE),
+    snapshots.KeepHistory: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,), since=Feature.YIELDING_PINS),
+    snapshots.PinHistory: replace(_PIN, priority=Priority.RENEWAL, since=Feature.YIELDING_PINS),
     # -- leases, whose shard checks the owner
     leases.GrantLease: replace(_LEASE_WRITE, adds_data=_always),
     leases.RenewLease: replace(_LEASE_WRITE, priority=Priority.RENEWAL),

@@ -29,7 +29,9 @@ from kvstore.operations.snapshots import (
     UNSETTLED,
     ChangePin,
     CheckCut,
+    KeepHistory,
     PinCut,
+    PinHistory,
     ReadPin,
     RenewSnapshot,
     SnapshotTaken,
@@ -66,9 +68,20 @@ class Snapshots:
         if type(request) is TakeCut:
             self._shards.router.require(Feature.ARCHIVE)
             kind = PinCut
+        elif type(request) is KeepHistory:
+            self._shards.router.require(Feature.YIELDING_PINS)
+            kind = PinHistory
+
+        def create(start: bytes, end: bytes) -> ChangePin:
+            return kind(0, start, end, request.ttl_ms, pin, True)
+
         async with self._admission.admit(call, SHARD_COST * keys.count_shards()):
             try:
-                position = await keys.take(lambda start, end: kind(0, start, end, request.ttl_ms, pin, True), deadline)
+                if kind is PinHistory:  # it stands for no moment, so it locks nothing
+                    await keys.apply(create, deadline)
+                    position = Position([(request.start, 0)], request.end)
+                else:
+                    position = await keys.take(create, deadline)
                 if len(position) > POSITION_PIECES_MAX:
                     raise TooLarge(f"a snapshot can cover at most {POSITION_PIECES_MAX} shards")
             except KVError:

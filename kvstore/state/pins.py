@@ -20,10 +20,11 @@ from kvstore.base.errors import Code
 from kvstore.base.key_ranges import overlap
 from kvstore.base.position import Position
 from kvstore.operations import Failure
-from kvstore.operations.snapshots import PIN_ID_BYTES, ChangePin, PinCut
+from kvstore.operations.snapshots import PIN_ID_BYTES, ChangePin, PinCut, PinHistory
 
-PINS_MAX = 256  # per shard; a merge may exceed it
+PINS_MAX = 256  # per shard; a merge, and the several floors that it leaves, may exceed it
 CUT = b"c"
+PAST = b"p"  # the pin begins at the floor, so it keeps changes that were made before it
 
 PIN_LOST: Final = Failure(
     int(Code.COMPACTED), "The snapshot has expired or was released, or too much has been written since it was taken."
@@ -33,7 +34,7 @@ TOO_MANY_PINS: Final = Failure(int(Code.OVERLOADED), f"A shard can have at most 
 
 
 class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    id: bytes  # followed by CUT for a cut; a field would keep 0.3 from reading any image with a pin
+    id: bytes  # may be followed by CUT or PAST; a field would keep 0.3 from reading any image with a pin
     start: bytes
     end: bytes
     revision: int  # the changes after it are kept
@@ -65,7 +66,7 @@ def postponed(pins: Pins, stamp: int, pause_ms: int) -> Pins:
 
 def is_pinned(pins: Pins, start: bytes, end: bytes, revision: int) -> bool:
     """Whether the range has been pinned ever since the revision. Only then do its changes record lifetimes."""
-    return not _gaps((pin for pin in pins if pin.revision <= revision), start, end)
+    return not _gaps((pin for pin in pins if pin.revision <= revision and pin.id[PIN_ID_BYTES:] != PAST), start, end)
 
 
 def keeps_cut(pins: Pins, pin: bytes, start: bytes, end: bytes, revision: int) -> bool:
@@ -76,7 +77,7 @@ def keeps_cut(pins: Pins, pin: bytes, start: bytes, end: bytes, revision: int) -
     return is_pinned(tuple(one for one in pins if one.id == pin + CUT), start, end, revision)
 
 
-def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> Pins | Failure:
+def changed(pins: Pins, operation: ChangePin, *, revision: int, floor: Position, stamp: int) -> Pins | Failure:
     start, end, until = operation.start, operation.end, stamp + operation.ttl_ms
     own = [pin for pin in pins if pin.id[:PIN_ID_BYTES] == operation.pin and overlap(start, end, pin.start, pin.end)]
     others = tuple(pin for pin in pins if pin not in own)
@@ -87,8 +88,11 @@ def changed(pins: Pins, operation: ChangePin, *, revision: int, stamp: int) -> P
             return PIN_LOST
         if len(pins) >= PINS_MAX:
             return TOO_MANY_PINS
-        name = operation.pin + CUT if type(operation) is PinCut else operation.pin
-        own += [Pin(name, *gap, revision, until) for gap in gaps]
+        if type(operation) is PinHistory:
+            own += [Pin(operation.pin + PAST, *part, until) for gap in gaps for part in floor.within(*gap)]
+        else:
+            name = operation.pin + CUT if type(operation) is PinCut else operation.pin
+            own += [Pin(name, *gap, revision, until) for gap in gaps]
     return others + tuple(replace(pin, until=until) for pin in own)
 
 

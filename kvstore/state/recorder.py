@@ -190,9 +190,8 @@ class Recorder:
         if self.history is None:
             return NOT_ACTIVATED
         self.end_changes()  # pins decide what is recorded
-        changed = pins.changed(
-            self.history.pins, operation, revision=self._executor.revision, stamp=self._executor.stamp
-        )
+        revision, stamp = self._executor.revision, self._executor.stamp
+        changed = pins.changed(self.history.pins, operation, revision=revision, floor=self.history.floor(), stamp=stamp)
         if not isinstance(changed, Failure):
             self.history = msgspec.structs.replace(self.history, pins=changed).trimmed()
         self.begin_changes()

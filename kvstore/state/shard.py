@@ -26,7 +26,7 @@ from kvstore.operations import (
     Result,
     Scan,
 )
-from kvstore.operations.snapshots import ChangePin, PinCut
+from kvstore.operations.snapshots import ChangePin, PinCut, PinHistory
 from kvstore.state import large_delete
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.command import (
@@ -513,7 +513,7 @@ class ShardState:
             self._maintain(decoded.write)
         results: list[Result] = []
         for one in decoded.operations:
-            if type(one) is ChangePin or type(one) is PinCut:
+            if type(one) is ChangePin or type(one) is PinCut or type(one) is PinHistory:
                 results.append(self._recorder.change_pin(one))
             else:
                 result = dispatch(self._executor, self._sessions, self._recorder, one)

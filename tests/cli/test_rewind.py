@@ -13,11 +13,13 @@ import time
 import orjson
 import pytest
 
-from kvstore.base.errors import Overloaded, Timeout
+from kvstore.base.errors import Compacted, Overloaded, Timeout, Unavailable
 from kvstore.base.times import format_ms
-from kvstore.cli.backups.rewind_plan import Selection, State, Write, Writes, decide
+from kvstore.cli.backups.rewind_plan import Plan, Selection, State, Write, Writes, decide
 from kvstore.cli.backups.rewind_run import Rewind
+from kvstore.cli.durations import parse_time
 from kvstore.client import Client
+from kvstore.client.snapshot import HistoryPin
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl, endpoints_of
 from tests.cli.terminal import CTRL_C, Terminal
@@ -236,6 +238,51 @@ def test_many_keys_long_keys_and_large_values_across_shards(keyspace, monkeypatc
     before_writing(monkeypatch, lambda: space.ctl("keyspaces", "set", space.name, "--history", "0"))
     assert space.json(to, "--yes")["revived"] == len(before)
     assert contents(kv) == before
+
+
+@pytest.mark.parametrize("options", [(), ("--kind", "etcd")], ids=["standard", "etcd"])
+def test_history_outlasts_its_limit_until_the_preview_ends(keyspace, monkeypatch, options):
+    space = keyspace(*options)
+    space.kv.put_many({"a/1": "1", "a/2": "2"})
+    if not options:
+        space.ctl("shards", "split", "--keyspace", space.name, "--at", "a/2")
+    to = moment()
+    space.kv.delete_range(prefix="a/")
+    compare = Plan.compare
+
+    def outgrow_the_limit():
+        for key in ("0", "z") * 6:  # in both shards
+            space.kv.put(key, bytes(200_000))
+
+    async def late(*arguments):
+        await asyncio.to_thread(outgrow_the_limit)
+        await compare(*arguments)
+
+    def has_expired():
+        space.kv.put("0", "")
+        with contextlib.suppress(Compacted):
+            list(space.kv.scan_at(parse_time(to), prefix="a/"))
+            return False
+        return True
+
+    space.ctl("keyspaces", "set", space.name, "--history-size", "1MiB")
+    monkeypatch.setattr(Plan, "compare", late)
+    assert space.json(to, "--yes")["revived"] == 2
+    eventually(has_expired)
+
+
+def test_it_warns_if_it_cannot_keep_the_history(keyspace, monkeypatch):
+    space = keyspace()
+    space.kv.put("a/1", "1")
+    to = moment()
+    space.kv.delete("a/1")
+
+    async def refuse(_):
+        raise Unavailable("a member is too old")
+
+    monkeypatch.setattr(HistoryPin, "__aenter__", refuse)
+    assert "may expire during the preview: a member is too old" in space.rewind(to, "--yes").stderr
+    assert space.kv.get("a/1") == b"1"
 
 
 def test_a_rerun_finishes_after_an_unknown_outcome(keyspace, monkeypatch):

@@ -113,6 +113,7 @@ FOR_NODES = [
     leases.DeleteLeased(0, b"a/1", 7, 1),
     snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.PinCut(0, b"a/", b"a0", 1_000, bytes(16), True),
+    snapshots.PinHistory(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.ReadPin(0, b"a/", b"a0", 0, bytes(16)),
 ]
 OPERATIONS += [(one, set()) for one in FOR_NODES]
@@ -126,6 +127,7 @@ for end, readers in RANGES:
         (snapshots.ScanAt(0, b"a/", end), readers),
         *[(kind(0, b"a/", end), readers) for kind in (past.ResolveTime, past.ScanPast, past.RangeHistory)],
         (snapshots.TakeSnapshot(0, b"a/", end, 1_000), readers),
+        (snapshots.KeepHistory(0, b"a/", end, 1_000), readers),
         (snapshots.RenewSnapshot(0, b"a/", end, 0, SNAPSHOT), readers),
         (ops.Txn(0, [ops.RangeIs(b"a/", end, [])], []), readers),
     ]

@@ -19,7 +19,7 @@ from kvstore.backup.scratch import ScratchFailed
 from kvstore.base.errors import KVError, QuotaExceeded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
-from kvstore.cli.backups.rewind_past import Past, from_archive, from_history
+from kvstore.cli.backups.rewind_past import Past, from_archive, from_history, keeping_history
 from kvstore.cli.backups.rewind_plan import ACTIONS, SKIPS, Plan, Selection, present_states
 from kvstore.cli.backups.rewind_run import Rewind
 from kvstore.cli.backups.storage_options import Storage, storage_options
@@ -83,12 +83,13 @@ async def rewind(
         with Plan(client, Selection(**flags)) as plan:
             with _previewing(target), Progress("comparing") as progress:
                 await client.scan_page(start=start, end=end, limit=1, keys_only=True)  # fails early without access
-                keyspace = await _describe(target)
-                if url is None:
-                    past = from_history(client, start, end, to)
-                else:
-                    past = await from_archive(url, storage.open(url), target.keyspace, start, end, to)
-                await plan.compare(past.states, present_states(client, start, end), progress)
+                async with keeping_history(client, start, end) if url is None else contextlib.nullcontext():
+                    keyspace = await _describe(target)
+                    if url is None:
+                        past = from_history(client, start, end, to)
+                    else:
+                        past = await from_archive(url, storage.open(url), target.keyspace, start, end, to)
+                    await plan.compare(past.states, present_states(client, start, end), progress)
             asks = bool(plan.writes) and not (yes or dry_run)
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
                 click.echo(line, err=target.json or (asks and not sys.stdout.isatty()))

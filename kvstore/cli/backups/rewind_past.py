@@ -6,6 +6,7 @@ Invariant: a source that does not know the time raises. It never passes for an e
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,18 +16,20 @@ from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, Chain, NoArchive, NotRestorable
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.store import Store
-from kvstore.base.errors import Overloaded
+from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_archive import parallel_for
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note
 from kvstore.cli.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from kvstore.client import Client, PastItem
 
 RUN_OUT_SECONDS = 0.001  # the TTL that `scan_at` gives a key that would have expired
+PIN_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,20 @@ class Past:
     moment_ms: int  # selects the same contents if it is given as the time again
     states: AsyncIterator[State]  # in key order
     keyspace_number: int | None = None  # in the archive
+
+
+@contextlib.asynccontextmanager
+async def keeping_history(client: Client, start: bytes, end: bytes) -> AsyncIterator[None]:
+    """Failing to pin is only a warning: reads of history that has expired raise, so the preview is still right."""
+    from kvstore.client import NodeTooOld
+
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(client.keep_history(start=start, end=end, timeout=PIN_SECONDS))
+        except KVError as error:
+            reason = "keeping it needs version 0.5 on every node" if isinstance(error, NodeTooOld) else error.message
+            note(f"warning: the history may expire during the preview: {reason}")
+        yield
 
 
 def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Past:
