@@ -20,6 +20,7 @@ from kvstore.cli.backups.rewind_run import Rewind
 from kvstore.cli.durations import parse_time
 from kvstore.client import Client
 from kvstore.client.snapshot import HistoryPin
+from kvstore.recipes import Election, Lock, Queue
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl, endpoints_of
 from tests.cli.terminal import CTRL_C, Terminal
@@ -108,6 +109,12 @@ def state(value=b"v", key=b"k", **fields):
         (state(key=b"workflows/1"), None, {"include_leased": True}, "workflows"),
         (state(key=b"workflows/1"), None, {"include_workflows": True}, "revive"),
         (state(key=b"workflows/1", lease=7), None, {"include_workflows": True}, "leased"),
+        (state(key=b"q/{queue-0a}/body/1"), None, {"deleted_only": True}, "queues"),
+        (None, state(key=b"q/{queue}/partitions"), {"include_workflows": True}, "queues"),
+        (state(key=b"q/{queue-0a}/body/1"), None, {"include_queues": True}, "revive"),
+        (state(key=b"q/{queue-length}/1"), None, {}, "revive"),
+        (None, state(key=b"l/{lock}/1", lease=7), {"include_leased": True}, "locks"),
+        (state(key=b"door/{lock}/1"), None, {}, "revive"),
     ],
 )
 def test_decisions(then, now, selection, outcome):
@@ -222,6 +229,35 @@ def test_leased_keys_and_workflows_need_their_flags(keyspace, options):
     assert space.ctl.json(*everything, "--include-leased", "--include-workflows")["preview"]["expired"] == 1
     assert set(contents(kv)) == {b"alive", b"workflows/00/run"}
     assert kv.lease_info(alive, keys=True).keys == [b"alive"]
+
+
+def test_acknowledged_messages_return_only_with_include_queues(keyspace):
+    space = keyspace()
+    kv, queue = space.kv, Queue(space.kv, "a/refunds", partitions=2)
+    kv.put("a/order", "1")
+    first = queue.enqueue("first")
+    to = moment()
+    kv.delete("a/order")
+    queue.ack(queue.claim(timeout=30))
+    queue.enqueue("second", dedup_id="second")
+    output = space.rewind(to, "--yes").stdout
+    assert "skip 5 keys of queues; --include-queues selects them\n    a/refunds/{queue-0" in output
+    assert (kv.get("a/order"), queue.claim(timeout=30).value, queue.claim(timeout=0)) == (b"1", b"second", None)
+
+    assert space.json(to, "--yes", "--include-queues")["preview"]["queues"] == 0
+    again, counts = queue.claim(timeout=30), queue.counts()
+    assert (again.id, again.attempt, counts.ready, counts.claimed) == (first, 1, 0, 1)
+
+
+@pytest.mark.parametrize("recipe", [Lock, Election])
+def test_a_lock_keeps_its_holder_even_with_include_leased(keyspace, recipe):
+    space = keyspace()
+    with space.kv.lease(600) as lease:
+        with recipe(space.kv, "a/job", lease=lease):
+            to = moment()
+        with recipe(space.kv, "a/job", ttl=600) as holder:
+            assert space.json(to, "--yes", "--include-leased")["preview"]["locks"] == 2
+            assert list(contents(space.kv)) == [holder.key]
 
 
 @pytest.mark.slow

@@ -45,6 +45,8 @@ _SKIPPED = {
     "expired": "whose TTL or lease would have ended by now",
     "leased": "with a lease; --include-leased selects them",
     "workflows": "of workflows; --include-workflows selects them",
+    "queues": "of queues; --include-queues selects them",
+    "locks": "of locks and elections, which are never rewound",
 }
 
 
@@ -62,6 +64,7 @@ _SKIPPED = {
 @click.option("--deleted-only", is_flag=True, help="Only revive missing keys; overwrite and delete nothing.")
 @click.option("--include-leased", is_flag=True, help="Also rewind keys that had or have a lease.")
 @click.option("--include-workflows", is_flag=True, help="Also rewind workflows/, which can make steps run again.")
+@click.option("--include-queues", is_flag=True, help="Also rewind queues, which delivers acknowledged messages again.")
 @click.option("--dry-run", is_flag=True, help="Only print the preview.")
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @storage_options

@@ -9,6 +9,7 @@ Invariant: values are compared, never revisions. A rewound key therefore counts 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -32,12 +33,16 @@ SAMPLES_MAX = 5  # per outcome
 LEASES_CACHED_MAX = 100_000
 BLOCK_ROWS = 1_000
 BLOCK_BYTES = 1 * MIB
+_QUEUE_KEY = re.compile(rb"/\{queue(?:-[0-9a-f]{2})?\}/")  # see kvstore/recipes
+_LOCK_KEY = re.compile(rb"/\{(?:lock|election)\}/")
 
 T = TypeVar("T")
-Outcome = Literal["revive", "overwrite", "delete", "unchanged", "kept", "expired", "leased", "workflows"]
+Outcome = Literal[
+    "revive", "overwrite", "delete", "unchanged", "kept", "expired", "leased", "workflows", "queues", "locks"
+]
 """What happens to a key. "kept" exists now and differs, but only deleted keys were asked for."""
 ACTIONS: tuple[Outcome, ...] = ("revive", "overwrite", "delete")
-SKIPS: tuple[Outcome, ...] = ("kept", "expired", "leased", "workflows")
+SKIPS: tuple[Outcome, ...] = ("kept", "expired", "leased", "workflows", "queues", "locks")
 
 
 class State(NamedTuple):
@@ -87,6 +92,7 @@ class Selection:
     deleted_only: bool = False
     include_leased: bool = False
     include_workflows: bool = False
+    include_queues: bool = False
 
 
 def decide(then: State | None, now: State | None, selection: Selection, clock: float) -> Outcome:
@@ -96,9 +102,14 @@ def decide(then: State | None, now: State | None, selection: Selection, clock: f
     if now and selection.deleted_only:
         return "kept"
     states = [one for one in (then, now) if one]
-    if states[0].key.startswith(WORKFLOWS) and not selection.include_workflows:
+    key, leased = states[0].key, any(one.lease for one in states)
+    if key.startswith(WORKFLOWS) and not selection.include_workflows:
         return "workflows"
-    if any(one.lease for one in states) and not selection.include_leased:
+    if _QUEUE_KEY.search(key) and not selection.include_queues:
+        return "queues"
+    if leased and _LOCK_KEY.search(key):
+        return "locks"  # deleting it would admit a second holder, and nobody would release a revived one
+    if leased and not selection.include_leased:
         return "leased"
     if then is None:
         return "delete"
