@@ -5,11 +5,14 @@ latest starts a run. A new or changed schedule has no missed ticks.
 
 Invariant: a tick starts at most one run, even if that run is deleted: the run is created in the transaction that
            advances `workflows/cron/NAME`, and the time stored there never decreases.
+Invariant: a run's nonce follows from its tick and the cursor's seed. A tick that starts again after a restore therefore
+           has its former idempotency keys, and shares none with the same schedule in an unrelated keyspace or cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
@@ -26,6 +29,7 @@ from kvstore.workflows.worker_tasks import now_ms, timer_seconds
 class Cursor(Record, frozen=True):
     schedule: str
     time: Time  # the ticks up to here have been handled
+    seed: str = ""  # random; workers before 0.5.0 drop it
 
 
 class Cron:
@@ -57,19 +61,22 @@ class Cron:
         known = cursor is not None and cursor.schedule == self._text
         handled = max(cursor.time // 1000 if cursor else 0, 0 if known else since)
         tick = self._schedule.latest(handled, now)
-        if tick is None and known:
+        seed = cursor.seed if cursor else ""
+        if tick is None and known and seed:
             return True
+        seed = seed or kv.random.randbytes(8).hex()
         plan = Plan(
             [Compare(self._key, "mod_revision", "==", found.mod_revision if found else 0)],
-            [Put(0, self._key, encode(Cursor(self._text, (tick or handled) * 1000)))],
+            [Put(0, self._key, encode(Cursor(self._text, (tick or handled) * 1000, seed)))],
         )
-        if tick is not None and (await kv.txn(*(plan | self._start(kv, tick)))).failed is None:
+        if tick is not None and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
             self._on_start()
             return True
         return (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
 
-    def _start(self, kv: Client, tick: int) -> Plan:
+    def _start(self, kv: Client, tick: int, seed: str) -> Plan:
         name, version = self._workflow.name, self._workflow.version
         run_id = f"{name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"
-        run = new_run(run_id, name, nonce=kv.random.randbytes(8).hex(), now=now_ms(kv), version=version)
+        nonce = hashlib.sha256(f"{seed}/{tick}".encode()).hexdigest()[:16]
+        run = new_run(run_id, name, nonce=nonce, now=now_ms(kv), version=version)
         return create(run, self._arguments)
