@@ -59,7 +59,7 @@ _SKIPPED = {
 )
 @range_options
 @click.option("--all", "all_keys", is_flag=True, help="Rewind every key of the keyspace.")
-@click.option("--to", required=True, type=parse_time, metavar="TIME", help='RFC 3339, or such as "20m ago".')
+@click.option("--to", required=True, type=parse_time, metavar="TIME", help='With a zone, or such as "20m ago".')
 @click.option("--from", "url", metavar="URL", help="Read the past from this archive. [the shards' history]")
 @click.option("--deleted-only", is_flag=True, help="Only revive missing keys; overwrite and delete nothing.")
 @click.option("--include-leased", is_flag=True, help="Also rewind keys that had or have a lease.")
