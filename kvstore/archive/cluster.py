@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from kvstore.archive.cuts import KeyspaceInfo
+from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame
 from kvstore.base.policy_document import PolicyDocument
 
@@ -15,16 +16,6 @@ from kvstore.base.policy_document import PolicyDocument
 class Survey:
     cluster: str
     keyspaces: tuple[KeyspaceInfo, ...]  # all that the caller may see
-
-
-@dataclass(frozen=True, slots=True)
-class PieceRequest:
-    keyspace: KeyspaceInfo
-    start: bytes  # user keys
-    end: bytes  # b"" = the end of the keyspace
-    revision: int
-    since: int | None  # None for a base
-    pin: bytes  # of the older cut, or of a base's own
 
 
 class Cluster(Protocol):

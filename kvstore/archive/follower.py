@@ -22,8 +22,8 @@ from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive, NoArchive, NotRestorable
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
-from kvstore.archive.fetch import Advance, Blocking, Fetcher
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
+from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, Store, StoreError, put

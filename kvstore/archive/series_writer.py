@@ -19,8 +19,8 @@ from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo
-from kvstore.archive.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.archive.retention import DELETED, Attempt
+from kvstore.backup.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError, put
 from kvstore.base.clock import Clock

@@ -1,6 +1,7 @@
-"""The backup format: checksummed pieces (one file per key range), a manifest, and verification.
+"""Backups, and what they share with archives: checksummed pieces (one file per key range), a fetcher and stores.
 
-Read first: docs/backup.md, then frames (encoding), piece, manifest, directory (resuming), archive (tar) and verify.
+Read first: docs/backup.md, then frames (encoding), piece, manifest, store, fetch (pieces in), piece_files (rows out),
+run and destination (taking a backup), and verify.
 
 Invariant: a backup is valid only with its manifest, which is written last.
 Invariant: only `s3` does network I/O. cli/backups drives it; host/backup and api/rest/backup produce the frames.

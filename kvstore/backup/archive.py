@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Self
 
 from kvstore.backup import manifest
-from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
+from kvstore.backup.destination import DestinationRefused
+from kvstore.backup.directory import PACKED, PART, BackupDirectory
 from kvstore.backup.encryption import Keys, encrypt
 from kvstore.backup.files import MANIFEST
-from kvstore.backup.piece import PART, sync_folder
+from kvstore.backup.piece import sync_folder
 from kvstore.storage.syscalls import sync_file
 from kvstore.system.private_files import FILE_MODE, create_private
 
@@ -49,10 +50,10 @@ class ArchiveDirectory(BackupDirectory):
     def _refuse_existing(self) -> None:
         if self._archive.exists():
             left = f"; {self.path}, left by an interrupted run, may be deleted" if self.path.exists() else ""
-            raise DirectoryRefused(f"{self._archive} already exists; choose another name{left}")
+            raise DestinationRefused(f"{self._archive} already exists; choose another name{left}")
 
     async def seal(self, finished: manifest.Manifest) -> None:
-        """Pack the pieces, which doubles the space used. On DirectoryRefused or OSError the pieces are kept."""
+        """Pack the pieces, which doubles the space used. On any failure, such as an OSError, they are kept."""
         self._drop_unlisted(finished)
         packed = self.path / PACKED
         try:
@@ -72,7 +73,7 @@ class ArchiveDirectory(BackupDirectory):
                     with (self.path / piece.file).open("rb") as source:
                         tar.addfile(_member(piece.file, os.fstat(source.fileno()).st_size, finished), source)
                     await asyncio.sleep(0)  # lets Ctrl-C cancel the task
-                text = encrypt(manifest.encode(finished), MANIFEST, self.keys)
+                text = encrypt(manifest.encode(finished), MANIFEST, self._keys)
                 tar.addfile(_member(MANIFEST, len(text), finished), io.BytesIO(text))
             file.flush()
             sync_file(file.fileno())

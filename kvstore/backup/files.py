@@ -17,10 +17,20 @@ from typing import IO
 
 from kvstore.backup.encryption import Keys
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import READ_BYTES, DirectoryStore, EncryptedStore, Store, StoreError, Upload, not_found
+from kvstore.backup.store import (
+    READ_BYTES,
+    DirectoryStore,
+    EncryptedStore,
+    Store,
+    StoreError,
+    Upload,
+    is_listed,
+    not_found,
+)
 
 MANIFEST = "manifest.json"
-PIECE = re.compile(r"piece-([0-9]{6})\.kvb")
+PIECE = re.compile(r"piece-([0-9]{6})(-[0-9a-f]{16})?\.kvb")  # in a bucket, with the id of the run that wrote it
+SNAPSHOTS = "snapshots.json"  # the tokens of an unfinished backup
 
 
 def open_backup(path: Path, keys: Keys | None = None) -> Store:
@@ -53,9 +63,7 @@ class TarStore:
         return []
 
     def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
-        return sorted(
-            one for one in self._members if one.startswith(prefix) and start <= one and (not end or one < end)
-        )
+        return sorted(name for name in self._members if is_listed(name, prefix, start, end))
 
     def upload(self, name: str) -> Upload:
         raise StoreError(f"{self.path} is read-only")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
@@ -16,15 +15,12 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
-from kvstore.backup.encryption import Keys, encrypt
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.frames import FORMAT, BackupDamaged
-from kvstore.backup.piece import PART, PieceInfo, sync_folder
+from kvstore.backup.piece import PieceInfo
 from kvstore.backup.store import Store
 from kvstore.base.policy_document import KIND_DEFAULTS, Kind, PolicyDocument
 from kvstore.base.shards import keyspace_range
-from kvstore.storage.syscalls import sync_file
-from kvstore.system.private_files import create_private
 
 # A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
 POLICY_FORMAT = 2  # adds `policy`
@@ -195,17 +191,6 @@ def incomplete(manifest: Manifest) -> list[str]:
 def encode(manifest: Manifest) -> bytes:
     """The contents of manifest.json."""
     return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
-
-
-def write(folder: Path, manifest: Manifest, keys: Keys | None = None) -> None:
-    """Write the manifest atomically. The rename completes the backup."""
-    part = folder / (MANIFEST + PART)
-    with create_private(part) as file:
-        file.write(encrypt(encode(manifest), MANIFEST, keys))
-        file.flush()
-        sync_file(file.fileno())
-    part.rename(folder / MANIFEST)
-    sync_folder(folder)
 
 
 def read(store: Store) -> Manifest:

@@ -1,6 +1,5 @@
-"""Writes and reads pieces. A piece is one backup file, covering one key range.
+"""Encodes and decodes pieces. A piece is one backup file, covering one key range.
 
-Invariant: a piece is complete and fsynced before it loses its .part suffix.
 Invariant: `PieceCheck` accepts a record only if its frame, block and record checksums match, and its key is in range
            and in order. Only an increment may have tombstones.
 """
@@ -11,11 +10,9 @@ import hashlib
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO, Self
 
 import msgspec
 
-from kvstore.backup.encryption import Encryptor, Keys
 from kvstore.backup.frames import (
     Attributes,
     BackupDamaged,
@@ -40,9 +37,6 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
 from kvstore.storage.state.chunks import Pair, decode_chunk
 from kvstore.storage.syscalls import sync_file
-from kvstore.system.private_files import create_private
-
-PART = ".part"
 
 
 class PieceInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -200,35 +194,6 @@ class PieceEncoder:
     def info(self, name: str) -> PieceInfo:
         """Raises BackupDamaged if the piece is incomplete."""
         return self.check.info(name, self._sha256.hexdigest(), self._bytes)
-
-
-class PieceWriter(PieceEncoder):
-    """A context manager that writes one piece. Leaving it without calling `finish` deletes the file."""
-
-    def __init__(self, path: Path, *, compress: bool, keys: Keys | None = None) -> None:
-        self._path = path
-        self._part = path.with_name(path.name + PART)
-        self._file: IO[bytes] = create_private(self._part)
-        self._encryptor = Encryptor(self._file.write, path.name, keys)
-        super().__init__(self._encryptor.write, compress=compress)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._file.close()
-        self._part.unlink(missing_ok=True)
-
-    def finish(self) -> PieceInfo:
-        """Sync and rename the file. Raises BackupDamaged if the piece is incomplete."""
-        info = self.info(self._path.name)
-        self._encryptor.finish()
-        self._file.flush()
-        sync_file(self._file.fileno())
-        self._file.close()
-        self._part.rename(self._path)
-        sync_folder(self._path.parent)
-        return info
 
 
 class PieceDecoder:

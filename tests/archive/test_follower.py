@@ -6,9 +6,10 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from kvstore.archive import cuts, fetch, retention
+from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import NoArchive, NotRestorable
 from kvstore.archive.follower import NotAnArchive, Superseded
+from kvstore.backup import fetch
 from kvstore.backup.frames import BackupDamaged
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, Unavailable
 from tests.archive.model_cluster import Killed, World, failing, in_virtual_time

@@ -10,6 +10,9 @@ from pathlib import Path
 
 from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
+from kvstore.backup.destination import Destination
+from kvstore.backup.directory import PART
+from kvstore.backup.files import MANIFEST
 from kvstore.backup.frames import (
     Frame,
     FrameReader,
@@ -21,7 +24,9 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.piece import PART, PieceInfo, PieceWriter
+from kvstore.backup.piece import PieceEncoder, PieceInfo
+from kvstore.backup.piece_files import read_info
+from kvstore.backup.store import put
 from kvstore.base.shards import keyspace_prefix, keyspace_range
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record
@@ -78,10 +83,31 @@ def frames_of(stream: bytes) -> list[Frame]:
 
 
 def write_piece(path: Path, head: PieceHeader, data: Data, *, compress: bool = True) -> PieceInfo:
-    with PieceWriter(path, compress=compress) as piece:
-        for frame in frames_of(stream_of(head, data)):
-            piece.add(frame)
-        return piece.finish()
+    parts: list[bytes] = []
+    piece = PieceEncoder(parts.append, compress=compress)
+    for frame in frames_of(stream_of(head, data)):
+        piece.add(frame)
+    path.write_bytes(b"".join(parts))
+    return piece.info(path.name)
+
+
+def add_piece(destination: Destination, head: PieceHeader, data: Data) -> PieceInfo:
+    name = destination.new_piece()
+    put(destination.store, name, stream_of(head, data))
+    return read_info(destination.store, name)
+
+
+def take_over(destination: Destination, *, cluster: str = CLUSTER, now_ms: int = NOW_MS):
+    """The pieces that were kept, and what was said of the others."""
+    pieces, dropped = [], []
+    taking = destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=pieces.append, on_dropped=dropped.append)
+    assert asyncio.run(taking) == pieces
+    return pieces, dropped
+
+
+def seal(destination: Destination, pieces: Sequence[PieceInfo]) -> None:
+    finished = manifest.finished(cluster=CLUSTER, keyspaces={"default": 1}, pieces=pieces, settings={}, ended_ms=NOW_MS)
+    asyncio.run(destination.seal(finished))
 
 
 def tar_of(folder: Path, path: Path) -> None:
@@ -102,20 +128,17 @@ def write_backup(folder: Path, data: Data, cuts: Sequence[bytes]) -> Manifest:
     finished = manifest.finished(
         cluster=CLUSTER, keyspaces={"default": 1}, pieces=pieces, settings={"rebalance": False}, ended_ms=NOW_MS + 5
     )
-    manifest.write(folder, finished)
+    (folder / MANIFEST).write_bytes(manifest.encode(finished))
     return finished
 
 
 def take_backup(path: Path) -> int:
     """As kvctl does it, with two pieces; how many were there."""
     with place_for(path) as folder:
-        pieces = folder.take_over(cluster=CLUSTER, now_ms=NOW_MS, on_piece=lambda _: None, on_dropped=lambda _: None)
+        pieces, _ = take_over(folder)
         kept = len(pieces)
         for low, high, data in ((b"", b"z", SOME_DATA), (b"z", b"", {})):
             if PREFIX + low not in [piece.header.start for piece in pieces]:
-                pieces.append(write_piece(folder.new_piece(), header(low, high), data))
-        finished = manifest.finished(
-            cluster=CLUSTER, keyspaces={"default": 1}, pieces=pieces, settings={}, ended_ms=NOW_MS
-        )
-        asyncio.run(folder.seal(finished))
+                pieces.append(add_piece(folder, header(low, high), data))
+        seal(folder, pieces)
     return kept

@@ -7,7 +7,6 @@ through. Tars are cut, altered and made by hand. What is wrong inside pieces is 
 
 from __future__ import annotations
 
-import asyncio
 import io
 import random
 import subprocess
@@ -17,12 +16,19 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
-from kvstore.backup.directory import DirectoryRefused
+from kvstore.backup.destination import DestinationRefused
 from kvstore.backup.files import MANIFEST, open_backup
 from kvstore.backup.verify import verify
-from tests.backup.pieces import CLUSTER, NOW_MS, SOME_DATA, header, take_backup, tar_of, write_backup, write_piece
+from tests.backup.pieces import (
+    SOME_DATA,
+    add_piece,
+    header,
+    seal,
+    take_backup,
+    tar_of,
+    write_backup,
+)
 
 ROOT = Path(__file__).parent.parent.parent
 KILLED_MORE_AND_MORE_LATE = """
@@ -65,7 +71,7 @@ def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
         path = folder / "monday.tar"
         if path.exists():
             assert problems(path) == []
-            with pytest.raises(DirectoryRefused, match=r"already exists.*monday.tar.part, left by"):
+            with pytest.raises(DestinationRefused, match=r"already exists.*monday.tar.part, left by"):
                 take_backup(path)
             continue
         assert problems(path) == [f"{MANIFEST} is missing: the backup was never finished"]
@@ -78,13 +84,9 @@ def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
 
 def test_a_name_is_never_taken_from_another_file(tmp_path: Path) -> None:
     path = tmp_path / "monday.tar"
-    with pytest.raises(DirectoryRefused, match="already exists"), place_for(path) as folder:
+    with pytest.raises(DestinationRefused, match="already exists"), place_for(path) as folder:
         path.write_text("somebody was quicker")
-        piece = write_piece(folder.new_piece(), header(), SOME_DATA)
-        finished = manifest.finished(
-            cluster=CLUSTER, keyspaces={"default": 1}, pieces=[piece], settings={}, ended_ms=NOW_MS
-        )
-        asyncio.run(folder.seal(finished))
+        seal(folder, [add_piece(folder, header(), SOME_DATA)])
     assert path.read_text() == "somebody was quicker"
     assert [one.name for one in (tmp_path / "monday.tar.part").iterdir()] == ["piece-000001.kvb"]
 

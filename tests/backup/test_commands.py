@@ -89,6 +89,15 @@ def test_what_can_not_be_a_backup(tmp_path: Path) -> None:
     assert (tmp_path / "letters.txt").read_text() == "dear"
 
 
+@pytest.mark.parametrize("url", ["gs://bucket/monday", "https://host/monday.tar", "s3:/bucket/monday"])
+@pytest.mark.parametrize("command", ["backup", "backup verify", "restore"])
+def test_a_url_is_never_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, url: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = run(*command.split(), url)
+    assert (result.exit_code, "neither a directory nor s3://" in result.stderr) == (1, True)
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_help_names_all_ways() -> None:
     text = run("backup", "--help").stdout
     for word in ("backup verify", "kvctl restore", "take"):

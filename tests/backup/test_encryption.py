@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.backup import encryption
-from kvstore.backup.directory import SNAPSHOTS
+from kvstore.backup import encryption, fetch
 from kvstore.backup.encryption import (
     CHUNK_BYTES,
     InvalidKeyFile,
@@ -22,9 +21,9 @@ from kvstore.backup.encryption import (
     decrypt,
     encrypt,
 )
-from kvstore.backup.files import MANIFEST, open_backup
+from kvstore.backup.files import MANIFEST, SNAPSHOTS, open_backup
 from kvstore.backup.frames import BackupDamaged
-from kvstore.cli.backups import backup_run
+from kvstore.backup.run import BackupRun
 from kvstore.cli.failure import CommandFailed
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
@@ -185,12 +184,12 @@ def key(file):
 def interrupt_backup(ctl, *arguments):
     """Stops after the first of two pieces."""
 
-    async def take_one(run, requests):
-        await run._take(requests[0])
+    def stop(run, piece):
         raise CommandFailed("STOPPED", "by the test")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(backup_run.BackupRun, "_take_all", take_one)
+        patch.setattr(fetch, "STREAMS_PER_KEYSPACE", 1)
+        patch.setattr(BackupRun, "_keep", stop)
         assert "STOPPED" in ctl("backup", "--only", "default", *arguments, exit_code=1).stderr
 
 

@@ -7,11 +7,14 @@ import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
+from kvstore.backup import fetch
+from kvstore.backup.run import BackupRun
 from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
-from kvstore.cli.backups import backup_run
+from kvstore.cli.backups.backup_scope import BackupScope
 from kvstore.cli.failure import CommandFailed
 from kvstore.client import snapshot as client_snapshot
 from kvstore.host import backup_source
@@ -92,15 +95,20 @@ def bank(cluster, tmp_path, monkeypatch):
 @pytest.fixture
 def after_first_piece(monkeypatch):
     """A list of coroutine functions, which get the backup's run."""
-    actions, take = [], backup_run.BackupRun._take
+    actions, runs, keep, persist = [], [], BackupRun._keep, fetch.Fetcher._persist
 
-    async def hooked(run, request):
-        await take(run, request)
-        while actions and run.pieces:
-            await actions.pop()(run)
+    def kept(run, piece):
+        runs.append(run)
+        keep(run, piece)
 
-    monkeypatch.setattr(backup_run, "PARALLEL", 1)
-    monkeypatch.setattr(backup_run.BackupRun, "_take", hooked)
+    async def before_a_piece(*arguments):
+        while actions and runs:
+            await actions.pop()(runs[-1])
+        return await persist(*arguments)
+
+    monkeypatch.setattr(fetch, "STREAMS_PER_KEYSPACE", 1)
+    monkeypatch.setattr(fetch.Fetcher, "_persist", before_a_piece)
+    monkeypatch.setattr(BackupRun, "_keep", kept)
     return actions
 
 
@@ -133,8 +141,8 @@ def test_a_backup_during_transfers_splits_and_merges_restores_to_the_same_total(
     async def reshard(run):
         bank.transfer("a", "i")
         bank.transfer("b", "h")
-        await run._rest.change("POST", f"/v1/shards/{bank.shard_of('d')}/merge", {})
-        await run._rest.change("POST", f"/v1/shards/{bank.shard_of('e')}/split", {"at": "e"})
+        await run._cluster._rest.change("POST", f"/v1/shards/{bank.shard_of('d')}/merge", {})
+        await run._cluster._rest.change("POST", f"/v1/shards/{bank.shard_of('e')}/split", {"at": "e"})
 
     monkeypatch.setattr(backup_source, "OVERLAY_BYTES_MAX", 300)  # pieces end early
     after_first_piece.append(reshard)
@@ -174,9 +182,25 @@ def test_a_resumed_backup_keeps_its_moment_with_ttls_and_leases(bank, after_firs
         assert copy.get_many(list("atuv")) == [None, b"1", None, None]
 
 
+def test_a_keyspace_that_is_deleted_during_a_backup_is_left_out(bank, after_first_piece, monkeypatch):
+    rows = BackupScope._rows
+
+    async def without_those_of_other_tests(scope):
+        found = [row for row in await rows(scope) if row["name"] in (bank.name, "default")]
+        return sorted(found, key=lambda row: row["name"] != bank.name)
+
+    async def delete(run):
+        await run._cluster._rest.change("DELETE", f"/v1/keyspaces/{bank.name}")
+
+    monkeypatch.setattr(BackupScope, "_rows", without_those_of_other_tests)
+    after_first_piece.append(delete)
+    assert [one["name"] for one in bank.ctl.json("backup", "b")["keyspaces"]] == ["default"]
+    assert len(list(Path("b").iterdir())) == 1 + bank.ctl.json("backup", "verify", "b")["pieces"]
+
+
 def test_a_backup_that_loses_its_snapshot_finishes_per_shard(bank, after_first_piece):
     async def lose(run):
-        await run._snapshots._send("DELETE", run.keyspaces[bank.name])
+        await run._snapshots._renew(next(iter(run.pieces)), 0)
         bank.transfer("a", "i")
 
     after_first_piece.append(lose)

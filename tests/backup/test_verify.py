@@ -140,7 +140,8 @@ def test_a_manifest_that_was_changed(folder: Path) -> None:
 def altered(folder: Path, change: Callable[[Manifest], Manifest]) -> list[str]:
     """What is said of a manifest whose checksum is right and whose contents are not: somebody's tool has made it."""
     wrong = change(manifest.read(open_backup(folder)))
-    manifest.write(folder, msgspec.structs.replace(wrong, checksum=manifest.checksum_of(wrong)))
+    sealed = msgspec.structs.replace(wrong, checksum=manifest.checksum_of(wrong))
+    (folder / MANIFEST).write_bytes(manifest.encode(sealed))
     return problems(folder)
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.directory import BackupDirectory, DirectoryRefused
+from kvstore.backup.destination import DestinationRefused
+from kvstore.backup.directory import BackupDirectory
 from kvstore.cli.main import KVCTL
 from tests.archive.test_golden import GOLDEN
 from tests.cli.conftest import endpoints_of, three_nodes
@@ -91,7 +92,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
 
 def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "fcntl", None)
-    with BackupDirectory(tmp_path), pytest.raises(DirectoryRefused, match="being written"):
+    with BackupDirectory(tmp_path), pytest.raises(DestinationRefused, match="being written"):
         BackupDirectory(tmp_path).__enter__()
     assert list(tmp_path.iterdir()) == []
 

@@ -15,9 +15,9 @@ from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.backup import manifest
 from kvstore.backup.files import open_backup
+from kvstore.backup.snapshots import BackupSnapshots
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import NotFound
-from kvstore.cli.backups.backup_snapshots import BackupSnapshots
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import parse_routes
 from kvstore.testing import ThreadedCluster

@@ -16,6 +16,7 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES, TIMERS
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
+from tests.cli.conftest import Kvctl
 from tests.damage.disks import SETTINGS, flip, flush, is_flushed, marker, rest, shard_of
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.servers import EtcdCluster
@@ -109,6 +110,15 @@ def test_rest_and_a_watch_name_the_damage(alone):
         assert (response.status, json.load(response)["reason"]) == (503, "only_copy_damaged")
     with alone.sync_client(timeout=600) as kv, pytest.raises(OnlyCopyDamaged), kv.watch(b"key", resume=token) as watch:
         next(watch)
+
+
+def test_a_backup_fails_at_once_and_names_the_damage(alone, tmp_path):
+    with alone.sync_client(timeout=600) as kv:
+        kv.put(b"key", value := marker())
+        flush(alone, SHARD)
+    flip(alone.folder / "n1", value)
+    result = Kvctl(alone.endpoints[0])("backup", str(tmp_path / "backup"), "-o", "json", exit_code=1)
+    assert json.loads(result.stderr)["reason"] == "only_copy_damaged"
 
 
 def test_etcd_callers_get_data_loss_only_for_the_damaged_key(alone):

@@ -12,7 +12,7 @@ import pytest
 from docs.manual.assemble import ROOT
 from kvstore.api.rest.arguments import STALENESS_MS_DEFAULT
 from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
-from kvstore.backup.directory import RESUME_MS_MAX
+from kvstore.backup.destination import RESUME_MS_MAX
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.cli.backups.backup import NICENESS, RATE_MIB

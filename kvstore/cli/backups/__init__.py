@@ -1,4 +1,4 @@
 """kvctl's commands that back up, restore and recover a cluster. kvstore/backup and kvstore/recovery have the formats.
 
-Read first: backup_run, restore_run.
+Read first: backup, restore_run.
 """

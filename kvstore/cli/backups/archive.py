@@ -16,9 +16,9 @@ import click
 
 from kvstore.archive import retention
 from kvstore.archive.catalog import Archive, NotRestorable, Span
-from kvstore.archive.fetch import Advance
 from kvstore.archive.follower import Follower, NotAnArchive, Options, Superseded
 from kvstore.archive.view import ArchiveView
+from kvstore.backup.fetch import Advance
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB

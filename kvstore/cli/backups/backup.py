@@ -15,27 +15,30 @@ import click
 
 from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
-from kvstore.backup.directory import BackupDirectory, DirectoryRefused
-from kvstore.backup.encryption import Keys
+from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.store import Store
+from kvstore.backup.piece_files import Advance
+from kvstore.backup.run import BackupRun, Stuck
+from kvstore.backup.store import DirectoryStore, Store, StoreError
 from kvstore.backup.verify import verify
 from kvstore.base.limits import MIB
 from kvstore.cli import failure
-from kvstore.cli.backups.backup_run import BackupRun
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
-from kvstore.cli.backups.storage_options import Storage, encryption_option, storage_options
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.reach import reach_all
 from kvstore.cli.render import bytes_text, counted, note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
+from kvstore.cli.threads import in_daemon_thread
 
 RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
 SHOWN_MAX = 20  # problems that are printed
+RESUME_HINT = "completed pieces are kept: run the command again to resume"
 NICENESS = 10  # checksums and compression must not starve a node on the same machine
 
 
@@ -54,19 +57,20 @@ class BackupGroup(click.Group):
     short_help="Back up the cluster, or verify a backup.",
 )
 def backup() -> None:
-    """Back up a running cluster to a directory or a tar file, or verify a backup.
+    """Back up a running cluster to a directory, a tar file or a bucket, or verify a backup.
 
     \b
     kvctl backup /backups/monday            take a backup; rerun to resume
     kvctl backup /backups/monday.tar        write a single file
+    kvctl backup s3://backups/monday        write to a bucket
     kvctl backup shop.tar --only shop       back up one keyspace
     kvctl backup verify /backups/monday     check every checksum
     kvctl restore /backups/monday           restore into an empty cluster
     """
 
 
-@backup.command("take", short_help="Write a backup to the directory or .tar file PATH.")
-@click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
+@backup.command("take", short_help="Write a backup to a directory, a .tar file or a bucket.")
+@click.argument("path", metavar="PATH")
 @click.option(
     "--rate",
     type=NumberRange(min=0.1),
@@ -76,12 +80,12 @@ def backup() -> None:
 )
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Back up only this keyspace's data. Repeatable.")
 @click.option("--no-compress", is_flag=True, help="Disable compression.")
-@encryption_option
+@storage_options
 @kvctl_command
 async def take(
-    target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...], keys: Keys | None
+    target: Target, path: str, rate: float, no_compress: bool, only: tuple[str, ...], storage: Storage
 ) -> None:
-    """Write a snapshot of each keyspace to the directory PATH, or to one file if PATH ends in .tar.
+    """Write a snapshot of each keyspace to PATH: a directory, a file that ends in .tar, or s3://BUCKET/PREFIX.
 
     PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
     temporarily needs twice its size. Each keyspace is captured at one moment, or else per shard with a warning.
@@ -91,38 +95,50 @@ async def take(
     """
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
+    backend = storage.backend(path)
+    if isinstance(backend, DirectoryStore):
+        destination: Destination = place_for(backend.path, storage.keys)
+    else:
+        destination = Destination(path, backend, storage.keys, in_daemon_thread)
     try:
-        with place_for(path, keys) as folder:
-            async with target.rest(seconds=30.0) as rest:
-                scope = BackupScope(rest, only)
+        with destination:
+            async with (
+                writing(target, backend, path),
+                target.rest(seconds=30.0) as rest,
+                BackupScope(rest, only) as scope,
+            ):
                 cluster = await scope.check()
                 with Progress("backing up", total_bytes=None if only else await _bytes_of(rest)) as progress:
                     run = BackupRun(
-                        rest, scope, folder, progress, bytes_per_second=rate * MIB, compress=not no_compress
+                        scope, destination, _counting(progress), bytes_per_second=rate * MIB, compress=not no_compress
                     )
-                    kept = _begin(run, cluster, folder)
+                    kept = await _resume(run, cluster, destination)
                     if hasattr(os, "nice"):
                         os.nice(NICENESS)
-                    finished = await run.run()
-    except DirectoryRefused as error:
+                    per_shard = await run.run()
+                for name, reason in per_shard.items():
+                    note(f"warning: keyspace {name} is consistent only per shard: {reason}")
+                finished = await scope.manifest_of(run.pieces, list(per_shard))
+                await destination.seal(finished)
+    except DestinationRefused as error:
         raise CommandFailed("REFUSED", str(error)) from None
+    except Stuck as error:
+        raise CommandFailed("UNAVAILABLE", str(error), hint=f"check kvctl status; {RESUME_HINT}") from None
+    except StoreError as error:
+        raise CommandFailed("DISK" if isinstance(backend, DirectoryStore) else "STORAGE", str(error)) from None
     except asyncio.CancelledError:  # Ctrl-C
         raise CommandFailed(
-            "INTERRUPTED",
-            "stopped by Ctrl-C",
-            hint="completed pieces are kept: run the command again to resume",
-            exit_code=failure.INTERRUPTED,
+            "INTERRUPTED", "stopped by Ctrl-C", hint=RESUME_HINT, exit_code=failure.INTERRUPTED
         ) from None
     except OSError as error:
         raise CommandFailed("DISK", f"{error.filename or path}: {error.strerror}") from None
     _print_summary(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
 
 
-def _begin(run: BackupRun, cluster: str, folder: BackupDirectory) -> int:
+async def _resume(run: BackupRun, cluster: str, destination: Destination) -> int:
     """Reuse the pieces of an interrupted run, and return their count."""
-    run.cluster = cluster
     now_ms = time.time_ns() // 1_000_000
-    kept = folder.take_over(cluster=run.cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
+    kept = await destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
     if kept:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(one.header.taken_ms for one in kept) / 1_000))
         note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
@@ -144,11 +160,11 @@ async def _bytes_of(rest: Rest) -> int | None:
     return sum(sizes.values()) or None
 
 
-def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int, seconds: float) -> None:
+def _print_summary(target: Target, path: str, finished: Manifest, *, kept: int, seconds: float) -> None:
     if target.json:
         print_json(
             {
-                "path": str(path),
+                "path": path,
                 "cluster": finished.cluster,
                 "pieces": len(finished.pieces),
                 "kept": kept,
@@ -239,12 +255,16 @@ def checked(store: Store) -> tuple[Manifest | None, list[str]]:
         known = manifest.read(store)
     except BackupDamaged as error:
         return None, [str(error)]
-    position = 0
     with Progress("verifying", total_bytes=known.size) as progress:
+        return verify(store, advance=_counting(progress), known=known)
 
-        def advance(records: int, size: int) -> None:
-            nonlocal position
-            position += size
-            progress.advance(keys=records, position=position)
 
-        return verify(store, advance=advance, known=known)
+def _counting(progress: Progress) -> Advance:
+    position = 0
+
+    def advance(records: int, size: int) -> None:
+        nonlocal position
+        position += size
+        progress.advance(keys=records, position=position)
+
+    return advance

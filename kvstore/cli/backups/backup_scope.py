@@ -1,4 +1,4 @@
-"""What a backup includes: the whole cluster with its settings and policy, or only the data of some keyspaces.
+"""A backup's access to a cluster: to all of it with its settings and policy, or only to the data of some keyspaces.
 
 Invariant: a backup of selected keyspaces uses no route that needs a cluster-wide role.
 Invariant: a full backup fails rather than omit credentials that the cluster has.
@@ -6,22 +6,34 @@ Invariant: a full backup fails rather than omit credentials that the cluster has
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
+from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup import manifest
 from kvstore.backup.piece import PieceInfo
+from kvstore.base.errors import Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.versions import Feature
 from kvstore.cli import failure
+from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
+from kvstore.cli.cluster_version import needs_upgrade
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target
 from kvstore.meta.desired_state import FACTOR_PREFIX
+
+PATIENCE_SECONDS = 15.0  # for taking a snapshot
+PAUSE_SECONDS = 0.3
+_TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
 
 
 def warn_of_ignored_keyspace(target: Target, only: tuple[str, ...]) -> None:
@@ -30,43 +42,76 @@ def warn_of_ignored_keyspace(target: Target, only: tuple[str, ...]) -> None:
         note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
 
 
-class BackupScope:
-    """Every method raises CommandFailed."""
+class BackupScope(ShardReader):
+    """A `backup.run.BackupSource`. What retrying cannot resolve is raised as CommandFailed."""
 
     def __init__(self, rest: Rest, only: tuple[str, ...]) -> None:
-        self._rest = rest
+        super().__init__(rest)
         self._only = only
-        self._factors: dict[str, int] = {}
-        self._settings: dict[str, manifest.KeyspaceSettings] = {}
+        self._cluster = ""
+        self._keyspaces: list[KeyspaceInfo] = []  # as last listed
 
     async def check(self) -> str:
-        """Fail early if the backup could not be completed. Returns the cluster id."""
+        """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
         cluster = (await self._rest.get("/v1/routes")).get("cluster_id")  # absent in 0.2
         try:
-            await (self.keyspaces() if self._only else self._policy())
+            await (self._rows() if self._only else self._policy())
         except CommandFailed as failed:
             if failed.code in ("FORBIDDEN", "NOT_FOUND"):  # other errors may pass during the backup
                 raise
-        return str(cluster or (await self._rest.get("/v1/status"))["cluster_id"])
+        self._cluster = str(cluster or (await self._rest.get("/v1/status"))["cluster_id"])
+        return self._cluster
 
-    async def keyspaces(self) -> dict[str, int]:
-        """The numbers of the included keyspaces, by name."""
+    async def _rows(self) -> list[dict[str, Any]]:
         rows = {row["name"]: row for row in await self._rest.get("/v1/keyspaces")}
         for name in self._only:
             if name not in rows:
                 message = f"there is no keyspace {name!r}, or you have no grant on it"
                 raise CommandFailed("NOT_FOUND", message, exit_code=failure.NOT_FOUND)
-            # Only the cluster's settings say whether this is an override, so it is recorded as one.
-            self._factors[name] = rows[name]["replication_factor"]
-        self._settings = {name: manifest.KeyspaceSettings.of(row) for name, row in rows.items()}
-        return {name: rows[name]["number"] for name in self._only or rows}
+        return [row for name, row in rows.items() if (name in self._only if self._only else name != LOCK_KEYSPACE)]
 
-    async def manifest_of(
-        self, cluster: str, keyspaces: Mapping[str, int], pieces: Iterable[PieceInfo], per_shard: Sequence[str] = ()
-    ) -> manifest.Manifest:
+    async def keyspaces(self) -> list[KeyspaceInfo]:
+        try:
+            rows = await self._rows()
+        except CommandFailed as failed:
+            if failed.code not in _TEMPORARY:
+                raise
+            raise Unavailable(failed.message) from None
+        self._keyspaces = [
+            KeyspaceInfo(
+                cluster=self._cluster,
+                number=row["number"],
+                name=row["name"],
+                replication_factor=row["replication_factor"],
+                settings=manifest.KeyspaceSettings.of(row),
+            )
+            for row in rows
+        ]
+        return self._keyspaces
+
+    async def take(self, keyspace: str, ttl_ms: int) -> str:
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while True:
+            try:
+                return str((await self._rest.change("POST", _snapshot_path(keyspace, ttl_ms)))["snapshot"])
+            except CommandFailed as failed:
+                if failed.code == "NOT_FOUND" or await needs_upgrade(self._rest, failed, Feature.HISTORY):
+                    raise Unavailable("snapshots need version 0.3 on every node") from None
+                if failed.code not in _TEMPORARY or time.monotonic() > deadline:
+                    raise Unavailable(failed.message) from None
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
+        with as_kv_errors(self._rest):
+            method = "PUT" if ttl_ms else "DELETE"
+            await self._rest.change(method, _snapshot_path(keyspace, ttl_ms), {"snapshot": snapshot})
+
+    async def manifest_of(self, pieces: Mapping[int, list[PieceInfo]], per_shard: Sequence[str]) -> manifest.Manifest:
         """Omits the pieces of other keyspaces, such as one deleted during the backup. Also raises BackupDamaged."""
+        keyspaces = {one.name: one.number for one in self._keyspaces}
         settings: dict[str, Any] = {}
-        factors, policy = self._factors, PolicyDocument()
+        # Only the cluster's settings say whether a factor is an override, so without them it is recorded as one.
+        factors, policy = {one.name: one.replication_factor for one in self._keyspaces}, PolicyDocument()
         if not self._only:
             rows = (await self._rest.get("/v1/settings"))["settings"]
             settings = {row["name"]: row["value"] for row in rows if row["changed"]}
@@ -74,14 +119,13 @@ class BackupScope:
             policy = await self._policy()
         if per_shard:
             settings[manifest.PER_SHARD] = list(per_shard)
-        numbers = set(keyspaces.values())
         return manifest.finished(
-            cluster=cluster,
+            cluster=self._cluster,
             keyspaces=keyspaces,
-            pieces=[piece for piece in pieces if piece.header.keyspace in numbers],
+            pieces=[piece for number in keyspaces.values() for piece in pieces[number]],
             settings=settings,
             factors=factors,
-            keyspace_settings=self._settings,
+            keyspace_settings={one.name: one.settings for one in self._keyspaces},
             policy=PolicyDocument(
                 policy.credentials, tuple(one for one in policy.tenants if one.keyspace in keyspaces)
             ),
@@ -99,3 +143,7 @@ class BackupScope:
             if failed.code == "FORBIDDEN":
                 failed.hint = "a full backup needs the admin role; with a read grant, use --only KEYSPACE"
             raise
+
+
+def _snapshot_path(keyspace: str, ttl_ms: int) -> str:
+    return f"/v1/snapshots/{quote(keyspace, safe='')}" + (f"?ttl={ttl_ms // 1_000}" if ttl_ms else "")

@@ -2,28 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
-from typing import Any, Self
+import asyncio
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager
+from typing import Self
 from urllib.parse import quote_from_bytes
 
 import aiohttp
+import msgspec
 
-from kvstore.backup.cover import Range
-from kvstore.backup.frames import Frame, FrameReader
+from kvstore.backup.fetch import PieceRequest
+from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind
+from kvstore.base.errors import Code, Compacted, KVError, OnlyCopyDamaged, Unavailable, error_type
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
-from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
-from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
-from kvstore.cli.shard_routes import END, ShardRoute
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe, read_answer
+from kvstore.cli.shard_routes import RouteIndex, ShardRoute, parse_routes
 
 READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds
+ROUTES_SECONDS = 5.0  # routes are only hints, and are also fetched after every failure
 
 
-class Failed(Exception):
-    """A source node failed to deliver the piece."""
+@contextmanager
+def as_kv_errors(rest: Rest) -> Iterator[None]:
+    """Turns a failed request into a KVError, which has the CommandFailed as its cause."""
+    first = rest.endpoints[0]
+    try:
+        yield
+    except CommandFailed as failed:
+        if failed.code == "TIMEOUT" and rest.endpoints[0] == first:  # it may accept and never answer
+            rest.endpoints = (*rest.endpoints[1:], first)
+        raise _kind_of(failed)(failed.message) from failed
+    except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
+        raise Unavailable(f"a node sent an unexpected answer: {error!r}") from None
 
 
-class PinLost(Failed):
-    """The shard no longer has the requested revision."""
+def _kind_of(failed: CommandFailed) -> type[KVError]:
+    known = failed.code in Code.__members__
+    return error_type(Code[failed.code], failed.fields.get("reason", "")) if known else Unavailable
 
 
 class ShardReader:
@@ -31,7 +47,12 @@ class ShardReader:
 
     def __init__(self, rest: Rest) -> None:
         self._rest = rest
+        self._routes: list[ShardRoute] = []
+        self._indexes: dict[str, RouteIndex] = {}  # by keyspace
+        self._routes_until = 0.0
         self._unreached: set[str] = set()  # sources that are tried last
+        self._broken: dict[int, str] = {}  # by shard: the source whose stream failed last
+        self._aborts: dict[int, tuple[bytes, int]] = {}  # by shard: the start and the frames of its last aborted stream
 
     async def __aenter__(self) -> Self:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
@@ -41,24 +62,77 @@ class ShardReader:
     async def __aexit__(self, *_: object) -> None:
         await self._session.close()
 
-    def sources(self, route: ShardRoute) -> list[str]:
+    async def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+        """Tries each source until one begins to deliver. History counts as lost only if none of them has it."""
+        route = await self._route(request)
+        failure: KVError = Unavailable(f"shard {route.shard} has no source")
+        for source in self._sources(route):
+            count = 0
+            try:
+                async with aclosing(self._frames(source, route.shard, request)) as frames:
+                    async for frame in frames:
+                        count, self._broken[route.shard] = count + 1, source
+                        if frame.kind is Kind.FAILED:
+                            self._on_abort(route, (request.start, count), frame)
+                        yield frame
+                        if frame.kind is Kind.END:
+                            self._broken.pop(route.shard, None)
+                            self._aborts.pop(route.shard, None)
+                return
+            except (CommandFailed, NotReached, BackupDamaged) as error:
+                kind = _kind_of(error) if isinstance(error, CommandFailed) else Unavailable
+                if kind is OnlyCopyDamaged or kind.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
+                    raise kind(str(error)) from error
+                self._routes_until = 0.0
+                if kind is Compacted:
+                    failure = Compacted(str(error))
+                elif count or not isinstance(failure, Compacted):
+                    failure = Unavailable(f"shard {route.shard} at {source}: {error}")
+                if count:
+                    break
+        raise failure
+
+    def _on_abort(self, route: ShardRoute, place: tuple[bytes, int], frame: Frame) -> None:
+        """The frame has only text. Of its causes, only damage stops a stream twice at the same place."""
+        if len(route.sources) == 1 and self._aborts.get(route.shard) == place:
+            raise OnlyCopyDamaged(f"the only copy of shard {route.shard}: {frame.body.decode('utf-8', 'replace')}")
+        self._aborts[route.shard] = place
+
+    def _sources(self, route: ShardRoute) -> list[str]:
         """The user's endpoints are the fallback, because advertised addresses may be unreachable (containers)."""
         sources = dict.fromkeys((*map(self._rest.url, route.sources), *self._rest.endpoints))
-        return sorted(sources, key=lambda source: source in self._unreached)
+        return sorted(sources, key=lambda one: (one == self._broken.get(route.shard), one in self._unreached))
 
-    async def frames(
-        self, endpoint: str, shard: int, keys: Range, arguments: Mapping[str, object]
-    ) -> AsyncGenerator[Frame, None]:
-        """Raises Failed, NotReached, BackupDamaged, or CommandFailed if access is denied."""
-        query = [f"start={quote_from_bytes(keys[0], safe='')}", *(f"{name}={one}" for name, one in arguments.items())]
-        if keys[1] != END:
-            query.append(f"end={quote_from_bytes(keys[1], safe='')}")
-        url = f"{endpoint}/v1/shards/{shard}/backup?{'&'.join(query)}"
-        reader = FrameReader()
+    async def _route(self, request: PieceRequest) -> ShardRoute:
+        now, keyspace = asyncio.get_running_loop().time(), request.keyspace
+        for refresh in (now >= self._routes_until, True):
+            if refresh:
+                with as_kv_errors(self._rest):
+                    self._routes = parse_routes(await self._rest.get("/v1/routes"))
+                self._indexes, self._routes_until = {}, now + ROUTES_SECONDS
+            for name in (keyspace.name, str(keyspace.number)):  # a node that does not know the name gives the number
+                if name not in self._indexes:
+                    self._indexes[name] = RouteIndex(self._routes, name)
+                if (route := self._indexes[name].find(request.start)) is not None:
+                    return route
+        raise Unavailable(f"a shard of keyspace {keyspace.name} has no route")
+
+    async def _frames(self, endpoint: str, shard: int, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+        """Raises NotReached, BackupDamaged, or CommandFailed for a refusal."""
+        arguments = {  # older nodes refuse those that they do not know
+            "start": quote_from_bytes(request.start, safe=""),
+            "end": quote_from_bytes(request.end, safe="") or None,
+            "revision": request.revision,
+            "since": request.since,
+            "pin": request.pin.hex() or None,
+        }
+        query = "&".join(f"{name}={value}" for name, value in arguments.items() if value is not None)
+        url, reader = f"{endpoint}/v1/shards/{shard}/backup?{query}", FrameReader()
         try:
             async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
                 if response.status != 200:
-                    raise await _refusal(response)
+                    await read_answer(response, reading=True)
+                    raise NotReached(f"HTTP status {response.status}")
                 self._unreached.discard(endpoint)
                 async for data in response.content.iter_any():
                     for frame in reader.feed(data):
@@ -67,14 +141,3 @@ class ShardReader:
             self._unreached.add(endpoint)
             raise NotReached(describe(error)) from None
         reader.finish()
-
-
-async def _refusal(response: aiohttp.ClientResponse) -> Exception:
-    try:
-        problem: Mapping[str, Any] = await response.json(content_type=None)
-        reason = f"{problem.get('code')}: {problem.get('detail') or problem.get('title')}"
-    except (ValueError, AttributeError):
-        reason = f"HTTP status {response.status}"
-    if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):
-        return CommandFailed(code, reason.removeprefix(f"{code}: "), hint=ACCESS_HINTS[code])
-    return PinLost(reason) if reason.startswith("COMPACTED") else Failed(reason)

@@ -1,4 +1,4 @@
-"""Copies the pieces of a cut from the cluster to the store.
+"""Copies the pieces of a backup, or of an archive's cut, from the cluster to the store.
 
 Invariant: a piece is committed only if it is exactly what was requested: this keyspace, range and pair of revisions.
 Invariant: bases and increments have separate streams, so that no base, however large, delays an increment.
@@ -8,18 +8,17 @@ Invariant: memory is bounded by one block and one upload per stream.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol, TypeVar
 
-from kvstore.archive.cluster import Cluster, PieceRequest
-from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup.frames import BackupDamaged, Frame, Kind, PieceHeader, decode_header
 from kvstore.backup.piece import PieceCheck, PieceEncoder, PieceInfo
+from kvstore.backup.piece_files import Advance as Advance
 from kvstore.backup.store import Store, StoreError
-from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, Unauthenticated
+from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, OnlyCopyDamaged, Unauthenticated
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SNAPSHOT_CHUNK_BYTES
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import keyspace_range
@@ -33,8 +32,6 @@ TRIES = 8  # per piece: about 25 s of pauses, enough for an election or a restar
 PAUSE_SECONDS = 0.2  # doubles
 
 T = TypeVar("T")
-Advance = Callable[[int, int], None]
-"""Counts more keys and bytes as done."""
 
 
 class Blocking(Protocol):
@@ -42,7 +39,33 @@ class Blocking(Protocol):
         """Run a call that waits for the store, without holding up the event loop."""
 
 
-def requests_for(keyspace: KeyspaceInfo, new: SnapshotToken, old: SnapshotToken | None) -> Iterator[PieceRequest]:
+class KeyspaceId(Protocol):
+    @property
+    def cluster(self) -> str: ...
+
+    @property
+    def number(self) -> int: ...
+
+    @property
+    def name(self) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class PieceRequest:
+    keyspace: KeyspaceId
+    start: bytes  # user keys
+    end: bytes  # b"" = the end of the keyspace
+    revision: int | None  # None: whichever the shard has, for a backup without a snapshot
+    since: int | None = None  # None for a base
+    pin: bytes = b""  # of the older cut, or of a base's own; a backup has none
+
+
+class PieceSource(Protocol):
+    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+        """The frames of one piece, which begins at `request.start` and may end early. Raises KVError, BackupDamaged."""
+
+
+def requests_for(keyspace: KeyspaceId, new: SnapshotToken, old: SnapshotToken | None) -> Iterator[PieceRequest]:
     """One for each range in which both cuts have a single revision. Without `old`, those of a base."""
     for start, end, revision in new.position.within(b"", b""):
         if old is None:
@@ -55,18 +78,33 @@ def requests_for(keyspace: KeyspaceInfo, new: SnapshotToken, old: SnapshotToken 
 
 
 class Fetcher:
-    def __init__(self, cluster: Cluster, store: Store, blocking: Blocking, *, bytes_per_second: float) -> None:
+    def __init__(
+        self,
+        cluster: PieceSource,
+        store: Store,
+        blocking: Blocking,
+        *,
+        bytes_per_second: float,
+        compress: bool = True,
+        tries: int = TRIES,
+    ) -> None:
         self._cluster = cluster
         self._store = store
         self._blocking = blocking
+        self._compress = compress
+        self._tries = tries
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
         self._base_streams = asyncio.Semaphore(BASE_STREAMS)
         self._increment_streams = asyncio.Semaphore(INCREMENT_STREAMS)
 
     async def fetch(
-        self, requests: list[PieceRequest], new_name: Callable[[], str], advance: Advance
+        self,
+        requests: list[PieceRequest],
+        new_name: Callable[[], str],
+        advance: Advance,
+        keep: Callable[[PieceInfo], None] = lambda _: None,
     ) -> tuple[PieceInfo, ...]:
-        """The stored pieces in key order. Raises KVError, StoreError or BackupDamaged."""
+        """The stored pieces in key order. `keep` gets each at once. Raises KVError, StoreError or BackupDamaged."""
         queue = requests[::-1]
         pieces: list[PieceInfo] = []
 
@@ -76,6 +114,7 @@ class Fetcher:
                 piece = await self._persist(request, new_name, advance)
                 if piece.file:
                     pieces.append(piece)
+                    keep(piece)
                 if piece.header.end < _full_range(request)[1]:
                     queue.append(replace(request, start=piece.header.end[KEYSPACE_PREFIX_BYTES:]))
 
@@ -92,14 +131,14 @@ class Fetcher:
         while True:
             try:
                 async with self._base_streams if request.since is None else self._increment_streams:
-                    if request.since == request.revision:
+                    if request.since is not None and request.since == request.revision:
                         return await self._confirm(request)
                     return await self._copy(request, new_name(), advance)
-            except (Compacted, Forbidden, Unauthenticated, Invalid):
+            except (Compacted, Forbidden, Unauthenticated, Invalid, OnlyCopyDamaged):
                 raise
             except (KVError, StoreError, BackupDamaged):
                 tries += 1
-                if tries == TRIES:
+                if tries == self._tries:
                     raise
             new_name()  # skipping a number tells pruning that a failed upload may have left a file
             await asyncio.sleep(PAUSE_SECONDS * 2 ** (tries - 1))
@@ -118,7 +157,7 @@ class Fetcher:
         loop = asyncio.get_running_loop()
         upload = await self._blocking(lambda: self._store.upload(name).__enter__())
         try:
-            encoder = PieceEncoder(upload.write, compress=True)
+            encoder = PieceEncoder(upload.write, compress=self._compress)
             async with aclosing(self._cluster.read(request)) as frames:
                 async for frame in frames:
                     _check_frame(frame, request)
@@ -148,5 +187,5 @@ def _check_header(header: PieceHeader, request: PieceRequest) -> None:
         raise BackupDamaged(f"the node belongs to another cluster, {header.cluster}")
     if header.keyspace != request.keyspace.number or header.start != start or not start < header.end <= end:
         raise BackupDamaged(f"the node returned another range of shard {header.shard} than was requested")
-    if (header.revision, header.since) != (request.revision, request.since):
+    if request.revision not in (None, header.revision) or header.since != request.since:
         raise BackupDamaged(f"the node returned other revisions of shard {header.shard} than were requested")

@@ -1,0 +1,129 @@
+"""Takes a backup: one base of each keyspace, fetched until its keys are covered exactly once.
+
+Each response states how much of the requested range the shard holds, so splits, merges and moves only change the number
+of pieces.
+
+Invariant: no key is in two pieces: only gaps are requested, and a piece lies within its requested range.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Protocol
+
+from kvstore.backup.cover import gaps
+from kvstore.backup.destination import Destination
+from kvstore.backup.fetch import Fetcher, KeyspaceId, PieceRequest, PieceSource
+from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.piece import PieceInfo
+from kvstore.backup.piece_files import Advance
+from kvstore.backup.snapshots import BackupSnapshots, SnapshotSource
+from kvstore.base.errors import Compacted, Forbidden, KVError, OnlyCopyDamaged, Unauthenticated
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.base.shards import keyspace_range
+
+STUCK_SECONDS = 60.0  # give up after this long without a new piece
+TRIES = 4  # per piece, before the keyspaces are listed again: it may be of one that was deleted
+PAUSE_SECONDS = 0.3
+
+
+class BackupSource(PieceSource, SnapshotSource, Protocol):
+    async def keyspaces(self) -> Sequence[KeyspaceId]:
+        """Those to include. Raises KVError."""
+
+
+class Stuck(Exception):
+    """No shard could be read for STUCK_SECONDS."""
+
+
+class BackupRun:
+    def __init__(
+        self,
+        cluster: BackupSource,
+        destination: Destination,
+        advance: Advance,
+        *,
+        bytes_per_second: float,
+        compress: bool,
+    ) -> None:
+        self._cluster = cluster
+        self._destination = destination
+        self._advance = advance
+        self._snapshots = BackupSnapshots(cluster, destination)
+        self._fetcher = Fetcher(
+            cluster,
+            destination.store,
+            destination.blocking,
+            bytes_per_second=bytes_per_second,
+            compress=compress,
+            tries=TRIES,
+        )
+        self._progressed = time.monotonic()
+        self.pieces: defaultdict[int, list[PieceInfo]] = defaultdict(list)  # by keyspace number
+
+    def adopt(self, piece: PieceInfo) -> None:
+        """A piece of an earlier run."""
+        self._keep(piece)
+        self._advance(piece.records, piece.size)
+
+    def _keep(self, piece: PieceInfo) -> None:
+        self.pieces[piece.header.keyspace].append(piece)
+        self._progressed = time.monotonic()
+
+    async def run(self) -> dict[str, str]:
+        """Fetch until the cluster's latest list of keyspaces is covered. Raises Stuck, KVError or StoreError.
+
+        Returns why keyspaces are not one moment, by name.
+        """
+        self._progressed = time.monotonic()
+        renewing = asyncio.create_task(self._snapshots.keep_renewing())
+        try:
+            while (keyspaces := await self._round()) is None:
+                pass
+        finally:
+            renewing.cancel()
+            await asyncio.wait([renewing])
+        reasons = {one.name: self._snapshots.inconsistency(one.number, self.pieces[one.number]) for one in keyspaces}
+        return {name: reason for name, reason in sorted(reasons.items()) if reason}
+
+    async def _round(self) -> Sequence[KeyspaceId] | None:
+        """Fetch what is missing. Returns the keyspaces if nothing was."""
+        try:
+            keyspaces = await self._cluster.keyspaces()
+        except KVError as error:
+            await self._on_failure(error)
+            return None
+        incomplete = [keyspace for keyspace in keyspaces if self._gaps(keyspace.number)]
+        for keyspace in incomplete:
+            try:
+                await self._fetch(keyspace)
+            except (KVError, BackupDamaged) as error:
+                if isinstance(error, Compacted):
+                    self._snapshots.problems[keyspace.number] = f"COMPACTED: {error}"
+                await self._on_failure(error)
+        return None if incomplete else keyspaces
+
+    async def _on_failure(self, error: Exception) -> None:
+        if isinstance(error, Forbidden | Unauthenticated | OnlyCopyDamaged):
+            raise error
+        if time.monotonic() - self._progressed > STUCK_SECONDS:
+            raise Stuck(f"no shard could be read for {STUCK_SECONDS:g} s: {error}")
+        await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _fetch(self, keyspace: KeyspaceId) -> None:
+        position = await self._snapshots.position(keyspace, has_pieces=bool(self.pieces[keyspace.number]))
+        requests = [
+            PieceRequest(keyspace, start, end, revision)
+            for gap in self._gaps(keyspace.number)
+            for start, end, revision in ([(*gap, None)] if position is None else position.within(*gap))
+        ]
+        await self._fetcher.fetch(requests, self._destination.new_piece, self._advance, self._keep)
+        await self._snapshots.release(keyspace.number)
+
+    def _gaps(self, number: int) -> list[tuple[bytes, bytes]]:
+        """As user keys. The end of the keyspace is the next one's prefix, so it becomes b""."""
+        missing = gaps(keyspace_range(number), [piece.range for piece in self.pieces[number]])
+        return [(start[KEYSPACE_PREFIX_BYTES:], end[KEYSPACE_PREFIX_BYTES:]) for start, end in missing]
