@@ -4,7 +4,8 @@ Every call blocks, and a store may be used from several threads. tests/archive/t
 
 Invariant: a file is visible only when it is complete and durable, and of two uploads to one name exactly one commits.
            Some buckets promise the latter only for manifests: see s3.py.
-Invariant: FileNotFoundError means that the store answered and has no such file. Any other failure is a StoreError.
+Invariant: FileNotFoundError means that the store answered and has no such file. BackupDamaged means that a disk could
+           not read it. Any other failure is a StoreError.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Protocol, Self, runtime_checkable
 
 from kvstore.backup.encryption import Encryptor, Keys, decrypt
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import sync_folder
 from kvstore.base.limits import KIB
 from kvstore.storage.syscalls import sync_file
@@ -28,6 +30,8 @@ from kvstore.system.private_files import create_private, make_private_directory
 READ_BYTES = 256 * KIB
 ABANDONED_SECONDS = 24 * 3_600.0  # an unfinished upload of this age has lost its writer
 UPLOADS = ".uploads"
+RESERVE = tuple(f".reserve/{number}" for number in range(4))  # an inode each, for a marker and its new folders
+RESERVE_FILE_BYTES = 64 * KIB
 _SEGMENT = r"[^./\\\x00-\x1f\ud800-\udfff][^/\\\x00-\x1f\ud800-\udfff]*"
 NAME = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
 """A relative path. No part starts with a dot, so a name can neither leave the store nor reach its own files."""
@@ -39,6 +43,10 @@ class StoreError(Exception):
 
 class AlreadyExists(StoreError):
     """The name is taken, and the file that has it is unchanged."""
+
+
+class DiskFull(StoreError):
+    """The file system or the quota has no room."""
 
 
 class Upload(Protocol):
@@ -128,19 +136,53 @@ def put(store: Store, name: str, data: bytes) -> None:
 
 
 class DirectoryStore:
-    """Files under `path`, which the first upload creates. The file system must have hard links."""
+    """Files under `path`, which the first upload creates. The file system must have hard links.
+
+    Invariant: an archive can be pruned on a full disk. Writing to a folder `cuts` sets RESERVE aside, and only the
+               markers in a folder `pruned`, which precede every deletion, may use it up.
+    Invariant: what root adds to another user's store belongs to that user. A replaced file keeps its owner and mode.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._used_reserve = False
 
     def read(self, name: str) -> Iterator[bytes]:
         path = self.path / check_name(name)
-        with _disk_errors(path, may_be_missing=True), path.open("rb", buffering=0) as file:
+        with _disk_errors(path, reading=True), path.open("rb", buffering=0) as file:
             while data := file.read(READ_BYTES):
                 yield data
 
     def upload(self, name: str) -> Upload:
-        return _FileUpload(self.path, check_name(name), replace=False)
+        folders = check_name(name).split("/")[:-1]
+        if "pruned" in folders:
+            return _MemoryUpload(name, self._create_marker)
+        if "cuts" in folders:
+            self._fill_reserve()
+        return _FileUpload(self.path, name, replace=False)
+
+    def _create(self, name: str, data: bytes) -> None:
+        with _FileUpload(self.path, name, replace=False) as upload:
+            upload.write(data)
+            upload.commit()
+
+    def _create_marker(self, name: str, data: bytes) -> None:
+        try:
+            self._create(name, data)
+        except DiskFull:
+            self._used_reserve = True
+            with _disk_errors(self.path / name):
+                for one in RESERVE:
+                    with suppress(FileNotFoundError):
+                        (self.path / one).unlink()
+                        sync_folder((self.path / one).parent)  # some file systems free blocks only at a commit
+            self._create(name, data)
+
+    def _fill_reserve(self) -> None:
+        with suppress(StoreError):  # the next cut tries again
+            for name in RESERVE:
+                if not os.path.exists(self.path / name):
+                    self._create(name, secrets.token_bytes(RESERVE_FILE_BYTES))  # a file system may compress zeros
 
     def replace(self, name: str) -> Upload:
         return _FileUpload(self.path, check_name(name), replace=True)
@@ -182,6 +224,9 @@ class DirectoryStore:
                     if time.time() - entry.stat().st_mtime >= older_than_seconds:
                         os.unlink(entry)
                         count += 1
+        if self._used_reserve:  # this is a prune's last step
+            self._used_reserve = False
+            self._fill_reserve()
         return count
 
 
@@ -199,18 +244,42 @@ def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
 
 
 @contextmanager
-def _disk_errors(path: Path, *, may_be_missing: bool = False) -> Iterator[None]:
+def _disk_errors(path: Path, *, reading: bool = False) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if may_be_missing and isinstance(error, FileNotFoundError):
+        message = f"{path}: {error.strerror or error}"
+        if reading and isinstance(error, FileNotFoundError):
             raise
-        raise StoreError(f"{path}: {error.strerror or error}") from None
+        if reading and error.errno == errno.EIO:
+            raise BackupDamaged(message) from None
+        raise (DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StoreError)(message) from None
 
 
-def _make_durable_directory(path: Path) -> None:
+def _other_owner(root: Path) -> os.stat_result | None:
+    """If this process is root and the store is another user's: a folder that the user made in it.
+
+    `root` itself does not tell: it may be a mount point, or a user's directory into which root puts its own backup.
+    """
+    if not hasattr(os, "geteuid") or os.geteuid() != 0:
+        return None
+    for name in (UPLOADS, "cuts"):  # a copy of an archive may lack the first
+        with suppress(FileNotFoundError):
+            found = (root / name).stat()
+            return found if found.st_uid else None
+    return None
+
+
+def _make_durable_directory(path: Path, owner: os.stat_result | None) -> None:
     missing = [one for one in (path, *path.parents) if not one.exists()]
-    make_private_directory(path)
+    for one in reversed(missing):
+        make_private_directory(one)
+        if owner is not None:
+            descriptor = os.open(one, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # its owner could swap in a link
+            try:
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            finally:
+                os.close(descriptor)
     for one in missing:
         sync_folder(one.parent)
 
@@ -223,7 +292,8 @@ class _FileUpload:
         self._part = root / UPLOADS / secrets.token_hex(16)
         self._replace = replace
         with _disk_errors(self._path):
-            _make_durable_directory(self._part.parent)
+            self._owner = _other_owner(root)
+            _make_durable_directory(self._part.parent, self._owner)
             self._file = create_private(self._part)
 
     def __enter__(self) -> Self:
@@ -242,13 +312,28 @@ class _FileUpload:
     def commit(self) -> None:
         with _disk_errors(self._path):
             self._file.flush()
+            self._set_access()
             sync_file(self._file.fileno())
             self._file.close()
-            _make_durable_directory(self._path.parent)
+            _make_durable_directory(self._path.parent, self._owner)
             published = self._publish()
             sync_folder(self._path.parent)  # even if the name is taken: `put` may find its own earlier attempt there
         if not published:
             raise not_found(str(self._path)) if self._replace else AlreadyExists(f"{self._path} already exists")
+
+    def _set_access(self) -> None:
+        model, descriptor = self._owner, self._file.fileno()
+        if self._replace and hasattr(os, "fchown"):
+            with suppress(FileNotFoundError):
+                model = self._path.stat()
+                os.fchmod(descriptor, model.st_mode & 0o777)
+        if model is not None:
+            try:
+                os.fchown(descriptor, model.st_uid, model.st_gid)
+            except PermissionError:
+                if model.st_uid != os.fstat(descriptor).st_uid:  # its owner could no longer read the file
+                    raise
+                os.fchmod(descriptor, model.st_mode & 0o707)  # not the same group
 
     def _publish(self) -> bool:
         if self._replace:

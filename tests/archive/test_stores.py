@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 import socket
 import stat
 import sys
@@ -22,6 +23,7 @@ from kvstore.archive.rekey import rekey_file
 from kvstore.backup import s3
 from kvstore.backup import store as storage
 from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.location import open_store
 from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, SubStore, put
 from kvstore.base.limits import MIB
@@ -237,6 +239,65 @@ def test_a_disk_error_is_a_store_error(tmp_path, monkeypatch, number, message):
     with pytest.raises(StoreError, match=message):
         put(DirectoryStore(tmp_path), "a", b"1")
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
+
+
+def test_a_file_that_the_disk_cannot_read_is_damaged(tmp_path, monkeypatch):
+    store, numbers = DirectoryStore(tmp_path), [errno.EACCES, errno.EIO]
+
+    def fail(*_, **__):
+        raise OSError(number := numbers.pop(), os.strerror(number))
+
+    put(store, "a", b"1")
+    monkeypatch.setattr(type(tmp_path), "open", fail)
+    for kind in (BackupDamaged, StoreError):
+        with pytest.raises(kind, match=str(tmp_path / "a")):
+            get(store, "a")
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
+def test_only_a_prune_can_write_to_a_full_disk(tmp_path, monkeypatch, number):
+    def used():
+        return sum(path.stat().st_size if path.is_file() else 4_096 for path in tmp_path.rglob("*"))
+
+    def sync(_):
+        if used() > capacity:
+            raise OSError(number, os.strerror(number))
+
+    store = SubStore(EncryptedStore(DirectoryStore(tmp_path), Keys([OLD])), "history/")
+    put(store, "cuts/a/1.json", b"1")
+    put(store, "pieces/a/1", LARGE[:20_000])
+    capacity = used()
+    monkeypatch.setattr(storage, "sync_file", sync)
+    with pytest.raises(StoreError, match=os.strerror(number)):
+        put(store, "cuts/a/2.json", b"2")
+    put(store, "pruned/a/2", b"")
+    store.delete("pieces/a/1")
+    store.clean()
+    assert store.list() == ["cuts/a/1.json", "pruned/a/2"]
+    capacity = used()  # full again, and the reserve is back
+    put(store, "pruned/b/2", b"")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_root_leaves_another_users_archive_to_that_user(tmp_path):
+    def access(path):
+        return path.stat().st_uid, path.stat().st_gid, stat.S_IMODE(path.stat().st_mode)
+
+    backend = DirectoryStore(tmp_path)
+    store = EncryptedStore(backend, Keys([OLD]))
+    os.chown(tmp_path, 1234, 1234)
+    put(store, "cuts/a/1.json", b"1")
+    assert {access(path)[0] for path in tmp_path.rglob("*")} == {0}  # root made this one
+    shutil.rmtree(tmp_path / ".uploads")
+    for path in tmp_path.rglob("*"):
+        os.chown(path, 1234, 5678)
+    for name in ("pruned/a/1", "pieces/b/1"):
+        put(store, name, b"")
+    assert {access(path) for path in tmp_path.rglob("*")} == {(1234, 5678, 0o600), (1234, 5678, 0o700)}
+    os.chown(manifest := tmp_path / "cuts/a/1.json", 4321, 8765)
+    manifest.chmod(0o640)
+    assert rekey_file(backend, "cuts/a/1.json", Keys([NEW, OLD]))
+    assert access(manifest) == (4321, 8765, 0o640)
 
 
 @pytest.mark.parametrize("url", ["", "gs://bucket/a", "https://example.com/a", "s3:/bucket", "s3://", "s3:///a"])
