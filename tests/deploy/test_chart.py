@@ -97,11 +97,18 @@ def test_the_follower_is_no_node_and_runs_alone():
     labels = follower["spec"]["template"]["metadata"]["labels"]
     assert not objects["Service/kvstore"]["spec"]["selector"].items() <= labels.items()
     (container,), (client, _scratch) = pod_of(follower)["containers"], pod_of(follower)["volumes"]
-    assert container["command"] == ["kvctl", "archive", "follow", s3["url"], "--interval=30", "--retain=7d"]
+    assert container["command"] == ["kvctl", "archive", "follow", s3["url"], "--interval=30"]
+    assert pod_of(follower)["terminationGracePeriodSeconds"] >= 30
     assert container["envFrom"] == [{"secretRef": {"name": "aws"}}]
     sources = [source["secret"] for source in client["projected"]["sources"]]
     keys = [(source["name"], item["key"]) for source in sources for item in source["items"]]
     assert keys == [("kvstore", "ca.crt"), ("archiver", "token")]
+
+
+def test_the_follower_gets_the_options_that_were_set():
+    objects = render({"archive": {"enabled": True, "volume": {"size": "1Gi"}, "retain": "30d"}})
+    (container,) = pod_of(objects["Deployment/kvstore-archive"])["containers"]
+    assert container["command"][5:] == ["--retain=30d"]
 
 
 def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):

@@ -112,14 +112,18 @@ def test_an_overlay_prints_the_commands_of_the_manual(overlay, page):
 @pytest.mark.parametrize("secure", [False, True])
 def test_the_follower_is_a_confined_client_with_a_volume_of_its_own(command, secure):
     files = ["-f", str(FILE), *(("-f", "deploy/compose.secure.yml") if secure else ())]
+    options = ["--retain", "30d"] if secure else []
     said = subprocess.run(
         [*command, *files, "--profile", "archive", "config"],
         capture_output=True, text=True, timeout=60, check=True, cwd=ROOT,
+        env=os.environ | {"KVSTORE_ARCHIVE_OPTIONS": " ".join(options)},
     )  # fmt: skip
     found = yaml.safe_load(said.stdout)["services"]
     follower, node = found["archive"], found["n1"]
     assert follower["profiles"] == ["archive"]
-    assert follower["entrypoint"] + follower["command"] == ["kvctl", "archive", "follow", "/var/lib/kvstore/archive"]
+    words = follower["command"].split() if isinstance(follower["command"], str) else follower["command"]  # 1.29, v2
+    assert follower["entrypoint"] + words == ["kvctl", "archive", "follow", "/var/lib/kvstore/archive", *options]
+    assert follower["stop_grace_period"] == "35s"
     assert services()["archive"]["volumes"] == ["archive:/var/lib/kvstore"]
     assert len(follower["volumes"]) == len(node["volumes"])
     for name in "KVCTL_ENDPOINTS", "KVCTL_CA_FILE", "KVCTL_TOKEN_FILE":

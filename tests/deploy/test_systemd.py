@@ -55,7 +55,8 @@ def test_the_followers_command_takes_the_example_settings(tmp_path: Path) -> Non
     follow = kvctl.get_command(root, group).get_command(root, name)
     assert follow.make_context(name, arguments, parent=root).params["url"] == settings["ARCHIVE_URL"]
     assert {one for one in settings if one.startswith("KVCTL_")} <= {option.envvar for option in kvctl.params}
-    assert f"RestartPreventExitStatus={failure.USAGE}\n" in text
+    assert f"Restart=always\nRestartPreventExitStatus={failure.CONFLICT}\n" in text
+    assert int(re.search(r"^TimeoutStopSec=(\d+)$", text, re.MULTILINE)[1]) >= 30
 
 
 @needs_systemd

@@ -98,7 +98,7 @@ podLabels: {}
 archive:
   enabled: false
   intervalSeconds: 30
-  retain: 7d
+  retain: ""  # such as 30d; by default the archive keeps its retention, which is 7d at first
   # A Secret whose key `token` has the admin role. The default is the root token.
   tokenSecret: ""
   # A Secret whose key `key` is the encryption key file. Restart the follower after changing it.

@@ -25,6 +25,7 @@ metadata:
   labels: { {{- include "kvstore.label" . -}} }
 spec:
   # One follower at a time. If a lost machine leaves two, the archive itself lets only the newer one write.
+  # A Deployment restarts a displaced follower too, which takes the archive back: disable it before starting another.
   replicas: 1
   strategy: {type: Recreate}
   selector:
@@ -37,6 +38,7 @@ spec:
       {{- if and $s3.url $s3.serviceAccountName }}
       serviceAccountName: {{ quote $s3.serviceAccountName }}
       {{- end }}
+      terminationGracePeriodSeconds: 35  # the last cut takes up to 20 s
       containers:
         - name: archive  # it has no probes: the cluster monitors it (KvstoreArchiveBehind)
           {{- include "kvstore.container" . | nindent 10 }}
@@ -46,7 +48,9 @@ spec:
             - follow
             - {{ $s3.url | default "/var/lib/kvstore/archive" | quote }}
             - --interval={{ $archive.intervalSeconds }}
-            - --retain={{ $archive.retain }}
+            {{- with $archive.retain }}
+            - --retain={{ . }}
+            {{- end }}
             {{- if $archive.encryptionKeySecret }}
             - --encryption-key-file=/etc/archive/key
             {{- end }}
