@@ -66,6 +66,7 @@ nav:
       - upgrades.md
       - backup.md
       - archive.md
+      - buckets.md
       - rewind.md
       - import-export.md
       - etcd-migration.md
