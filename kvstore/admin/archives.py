@@ -1,6 +1,8 @@
 """Stores the reports of archive followers in the meta group, and shows the age of each keyspace's newest cut.
 
-Invariant: a report involves only the meta group, and writes at most one entry.
+It also tells followers the cluster's time and ancestors.
+
+Invariant: a report involves only the meta group, and a repeated one writes at most one entry.
 Invariant: the metrics come from the local meta replica, so they need no leader. Nodes without one export none.
 """
 
@@ -19,7 +21,19 @@ from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader, Un
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
-from kvstore.meta.archives import ARCHIVES_MAX, ArchiveReport, archive_key, describe, read_archives, updated
+from kvstore.meta.archives import (
+    ANCESTORS_KEY,
+    ANCESTORS_MAX,
+    ARCHIVES_MAX,
+    ArchiveReport,
+    RestoredFrom,
+    archive_key,
+    awaiting_follower,
+    describe,
+    read_ancestors,
+    read_archives,
+    updated,
+)
 from kvstore.operations import Delete, Put
 from kvstore.state.shard import ShardState
 
@@ -39,6 +53,8 @@ class ArchiveAdmin:
             calls.archives.handled_by(self._list_here),
             calls.report_archive.handled_by(self._report_here),
             calls.forget_archive.handled_by(self._forget_here),
+            calls.ancestors.handled_by(self._ancestors_here),
+            calls.note_restore.handled_by(self._note_restore_here),
         ]
         metrics = self._environment.metrics
         metrics.add_gauge("kvstore_archive_cut_age_seconds", lambda: self._gauge(0))
@@ -52,18 +68,33 @@ class ArchiveAdmin:
         return (await self._node.at_leader(META_SHARD, calls.archives())).archives
 
     async def report(self, report: ArchiveReport) -> None:
-        self._require_version()
+        self._require(Feature.LINEAGE if report.prune_error else Feature.FAIRNESS)
         await self._node.at_leader(META_SHARD, calls.report_archive(report=report))
 
     async def forget(self, location: str) -> None:
-        self._require_version()
+        self._require(Feature.FAIRNESS)
         await self._node.at_leader(META_SHARD, calls.forget_archive(location=location))
 
-    def _require_version(self) -> None:
+    async def ancestors(self) -> list[str]:
+        if not self._environment.cluster_version.allows(Feature.LINEAGE):
+            return []
+        return (await self._node.at_leader(META_SHARD, calls.ancestors())).ancestors
+
+    async def note_restore(self, restored: RestoredFrom) -> None:
+        self._require(Feature.LINEAGE)
+        await self._node.at_leader(META_SHARD, calls.note_restore(restored=restored))
+
+    def time_ms(self) -> int:
+        return self._environment.cluster_time.for_first_stamp()
+
+    def cluster_version(self) -> str:
+        return self._environment.cluster_version.text
+
+    def _require(self, feature: Feature) -> None:
         """An older meta leader does not know the operations."""
         version = self._environment.cluster_version
-        if not version.allows(Feature.FAIRNESS):
-            raise Unavailable(version.refusal(Feature.FAIRNESS))
+        if not version.allows(feature):
+            raise Unavailable(version.refusal(feature))
 
     def _rows(self, meta: ShardState) -> list[dict[str, Any]]:
         names = {number: name for name, number in self._numbers().items()}
@@ -103,8 +134,22 @@ class ArchiveAdmin:
             record = updated(old, report, set(self._numbers().values()), self._environment.clock.wall_ms())
             if record is not None:
                 await self._node.write_meta(Put(0, archive_key(report.location), msgspec.msgpack.encode(record)))
+            for location, other in records.items():  # the follower may know that archive by another name
+                if other.restored and location != report.location:
+                    await self._node.write_meta(Delete(0, archive_key(location)))
         if old is None:
             logger.info("monitoring the archive at %s", report.location)
+
+    async def _ancestors_here(self) -> calls.Ancestors:
+        return calls.Ancestors(read_ancestors(self._meta()))
+
+    async def _note_restore_here(self, *, restored: RestoredFrom) -> None:
+        async with self._changing:
+            ancestors = list(dict.fromkeys([*read_ancestors(self._meta()), *restored.clusters]))[-ANCESTORS_MAX:]
+            await self._node.write_meta(Put(0, ANCESTORS_KEY, msgspec.msgpack.encode(ancestors)))
+            if restored.archive is not None and not read_archives(self._meta()):
+                record = awaiting_follower(self._numbers().values(), self._environment.clock.wall_ms())
+                await self._node.write_meta(Put(0, archive_key(restored.archive), msgspec.msgpack.encode(record)))
 
     async def _forget_here(self, *, location: str) -> None:
         async with self._changing:

@@ -21,7 +21,7 @@ from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
 from kvstore.base.policy_document import CredentialEntry, TenantEntry
 from kvstore.base.shards import ShardDescriptor
 from kvstore.host.hashes import POLL_SECONDS, Position, Progress
-from kvstore.meta.archives import ArchiveReport
+from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.bootstrap import ASK_SECONDS
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.policy import AlarmKind
@@ -278,12 +278,20 @@ class Archives(Struct):
     archives: list[Document]
 
 
+class Ancestors(Struct):
+    ancestors: list[str]
+
+
 @operation(META_SECONDS_MAX, effect=False)
 def archives() -> Archives: ...
 @operation(META_SECONDS_MAX)
 def report_archive(*, report: ArchiveReport) -> None: ...
 @operation(META_SECONDS_MAX)
 def forget_archive(*, location: str) -> None: ...
+@operation(META_SECONDS_MAX, effect=False)
+def ancestors() -> Ancestors: ...
+@operation(META_SECONDS_MAX)
+def note_restore(*, restored: RestoredFrom) -> None: ...
 
 
 # -- policy ----------------------------------------------------------------------------------------------------------

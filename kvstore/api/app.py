@@ -98,7 +98,7 @@ def build_app(
         ranges=ranges,
         txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
-        snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies),
+        snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
         watch=WatchEndpoint(service, limits=limits, bodies=bodies),
         workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(

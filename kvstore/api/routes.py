@@ -308,6 +308,12 @@ _CLUSTER = (
     Route("DELETE /v1/archives", Need.ADMIN, lambda api: api.archives.forget, "forgetArchive",
           "Stop monitoring an archive.",
           _ok("ArchiveDone"), _ADMIN, "archiveLocation"),
+    Route("GET /v1/ancestors", Need.IDENTITY, lambda api: api.archives.ancestors, "listAncestors",
+          "List the clusters that this one was restored from, and whose archives it may continue.",
+          _driver("Ancestors"), _LIST),
+    Route("POST /v1/ancestors", Need.ADMIN, lambda api: api.archives.note_restore, "addAncestors",
+          "Record a finished restore.",
+          _ok("Ancestors"), _ADMIN, body=_json("RestoredFrom")),
 
     Route("GET /v1/members", Need.MONITOR, lambda api: api.admin.members, "listMembers",
           "List members and their states.",

@@ -20,8 +20,19 @@ DEFAULT_SHARD = ShardId(2)
 SYSTEM_KEYSPACE = KeyspaceId(0)
 DEFAULT_KEYSPACE = KeyspaceId(1)
 DEFAULT_KEYSPACE_NAME = "default"
+FAMILY_DIGITS = 16
 
 
 def random_id(rng: random.Random) -> str:
     """128 random bits as 32 hex digits. Give a `random.SystemRandom` outside simulation."""
     return f"{rng.getrandbits(128):032x}"
+
+
+def family_of(cluster: str) -> str:
+    """The part of a cluster id that recovery keeps. An archive recognizes its cluster's successors by it."""
+    return cluster[-FAMILY_DIGITS:]
+
+
+def recovered_id(cluster: str, rng: random.Random) -> str:
+    """A new cluster id of the same family."""
+    return random_id(rng)[:-FAMILY_DIGITS] + family_of(cluster)

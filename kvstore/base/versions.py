@@ -44,6 +44,7 @@ class Feature(StrEnum):
     SELF_REPLACEMENT = "replacing a node that has lost its data directory"
     INVENTORY = "requiring an inventory in every data file, and verifying a leader's copy before a rebuild"
     YIELDING_PINS = "keeping history for a backup or a rewind without refusing writes"
+    LINEAGE = "recording the cluster that a restore came from, and a follower's failures"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -65,6 +66,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.SELF_REPLACEMENT: "0.5.0",
     Feature.INVENTORY: "0.5.0",
     Feature.YIELDING_PINS: "0.5.0",
+    Feature.LINEAGE: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

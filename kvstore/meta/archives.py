@@ -1,6 +1,7 @@
-"""What archive followers have reported: how recent each keyspace's newest cut is. Pure.
+"""What archive followers have reported: how recent each keyspace's newest restorable cut is. Pure.
 
-Keys in the system keyspace: `archives/LOCATION`. The records only serve monitoring; a restore reads the archive.
+Keys in the system keyspace: `archives/LOCATION`, which only serve monitoring, and `ancestors`: the clusters that this
+one was restored from, whose archives it may continue.
 
 Invariant: a record holds times, not ages, so an age keeps growing while its follower is silent.
 Invariant: a follower reports ages, so its clock is never compared with a node's.
@@ -9,7 +10,7 @@ Invariant: a report never removes a keyspace that exists: one that is no longer 
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -20,6 +21,9 @@ from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
 
 PREFIX = b"archives/"
+ANCESTORS_KEY = b"ancestors"
+ANCESTORS_MAX = 64  # the newest are kept
+PROBLEM_CHARS_MAX = 500
 ARCHIVES_MAX = 16  # every scrape visits each archive's keyspaces
 LOCATION_CHARS_MAX = 256
 SECONDS_MAX = 10**9
@@ -27,20 +31,30 @@ AGE_LIMIT_SECONDS_MIN = 300  # outlasts a restart of the follower or of a node
 AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
+Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
+
 
 class CutAge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Seconds since the keyspace with this number last equalled its newest cut. Null if that is not known."""
+    """Seconds since the keyspace with this number last equalled its newest restorable cut, or null if unknown."""
 
     number: Annotated[int, Meta(ge=0, le=2**32)]
     age_seconds: Annotated[float, Meta(ge=0, le=SECONDS_MAX)] | None
 
 
-class ArchiveReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Keyspaces that do not exist are ignored."""
+class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Keyspaces that do not exist are ignored. `prune_error` says why old cuts are not being deleted."""
 
-    location: Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
+    location: Location
     interval_seconds: Annotated[float, Meta(gt=0, le=SECONDS_MAX)]
     keyspaces: Annotated[list[CutAge], Meta(max_length=KEYSPACES_MAX + 1)]
+    prune_error: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)] = ""
+
+
+class RestoredFrom(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The ids of the clusters whose data was restored. An `archive` is monitored until any follower reports."""
+
+    clusters: Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(max_length=ANCESTORS_MAX)]
+    archive: Location | None = None
 
 
 class Progress(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -48,9 +62,11 @@ class Progress(msgspec.Struct, array_like=True, frozen=True, gc=False):
     at_ms: int  # Unix time at which the cut was last current; without a cut, that of the first report
 
 
-class ArchiveRecord(msgspec.Struct, frozen=True):
+class ArchiveRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     interval_seconds: float
     keyspaces: dict[int, Progress]  # by number
+    prune_error: str = ""
+    restored: bool = False  # no follower has reported: the cluster was restored from this archive
 
 
 _decode = msgspec.msgpack.Decoder(ArchiveRecord).decode
@@ -64,6 +80,12 @@ def read_archives(meta: ShardState) -> dict[str, ArchiveRecord]:
     """Return the records by location."""
     items = all_items(meta, PREFIX, PREFIX[:-1] + b"0")
     return {item.key.removeprefix(PREFIX).decode(): _decode(item.value) for item in items}
+
+
+def read_ancestors(meta: ShardState) -> list[str]:
+    """Oldest first."""
+    items = all_items(meta, ANCESTORS_KEY, ANCESTORS_KEY + b"\0")
+    return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[str])]
 
 
 def updated(
@@ -83,11 +105,17 @@ def updated(
             keyspaces.setdefault(cut.number, Progress(False, now_ms))
             continue
         at_ms = now_ms - round(cut.age_seconds * 1_000)
-        if before is None or not before.has_cut or at_ms >= before.at_ms + RESOLUTION_MS:
+        # The time goes back when the follower finds that its newest cuts are lost.
+        if before is None or not before.has_cut or abs(at_ms - before.at_ms) >= RESOLUTION_MS:
             keyspaces[cut.number] = Progress(True, at_ms)
-    if old is not None and (old.interval_seconds, old.keyspaces) == (report.interval_seconds, keyspaces):
-        return None
-    return ArchiveRecord(report.interval_seconds, keyspaces)
+    record = ArchiveRecord(report.interval_seconds, keyspaces, report.prune_error)
+    return None if record == old else record
+
+
+def awaiting_follower(existing: Iterable[int], now_ms: int) -> ArchiveRecord:
+    """The record of an archive that the cluster was just restored from."""
+    keyspaces = dict.fromkeys(existing, Progress(False, now_ms))
+    return ArchiveRecord(AGE_LIMIT_SECONDS_MIN / AGE_LIMIT_INTERVALS, keyspaces, restored=True)
 
 
 def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now_ms: int) -> dict[str, Any]:
@@ -96,6 +124,8 @@ def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now
         "location": location,
         "interval_seconds": record.interval_seconds,
         "age_limit_seconds": max(AGE_LIMIT_SECONDS_MIN, AGE_LIMIT_INTERVALS * record.interval_seconds),
+        "prune_error": record.prune_error or None,
+        "restored": record.restored,
         "keyspaces": [
             {"name": names[number], "has_cut": one.has_cut, "age_seconds": max(0, now_ms - one.at_ms) / 1_000}
             for number, one in sorted(record.keyspaces.items(), key=lambda item: (item[1].at_ms, item[0]))

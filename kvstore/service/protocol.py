@@ -16,7 +16,7 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
-from kvstore.meta.archives import ArchiveReport
+from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.policy import Access, Alarm
 from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.service.authenticator import Caller
@@ -345,6 +345,12 @@ class Archives(Protocol):
     async def all(self) -> list[dict[str, Any]]: ...
     async def report(self, report: ArchiveReport) -> None: ...
     async def forget(self, location: str) -> None: ...
+    async def ancestors(self) -> list[str]: ...
+    async def note_restore(self, restored: RestoredFrom) -> None: ...
+    def cluster_version(self) -> str: ...
+
+    def time_ms(self) -> int:
+        """Unix time by the majority of the nodes' clocks."""
 
 
 class Admin(Protocol):

@@ -55,6 +55,8 @@ report {"report":"r","keyspaces":1} {"full":false,"gone":[],"version":"","snapsh
 archives {} {"archives":[{"location":"/a"}]}
 report_archive {"report":{"location":"/a","interval_seconds":5.0,"keyspaces":[{"number":1,"age_seconds":null}]}} {}
 forget_archive {"location":"/a"} {}
+ancestors {} {"ancestors":["c"]}
+note_restore {"restored":{"clusters":["c"],"archive":null}} {}
 operators {} {"operators":[{"id":1}]}
 cancel_operator {"operator":1} {"id":1}
 scatter {"shards":[2],"keyspace":null} {"shards":[2]}

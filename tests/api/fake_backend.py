@@ -541,6 +541,18 @@ class FakeArchives:
     async def forget(self, location: str) -> None:
         pass
 
+    async def ancestors(self) -> list[str]:
+        return ["decade"]
+
+    async def note_restore(self, restored: Any) -> None:
+        pass
+
+    def cluster_version(self) -> str:
+        return "0.5.0"
+
+    def time_ms(self) -> int:
+        return 1_700_000_000_000
+
 
 class FakeAdmin:
     """Implements `service.protocol.Admin`; remembers what it was asked for."""

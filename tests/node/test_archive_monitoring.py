@@ -43,7 +43,7 @@ def after(*reports):
         pytest.param([(100, {1: 5}), (990, {1: None})], [("default", True, 905)], id="a restarting follower"),
         pytest.param([(100, {1: None}), (990, {1: None})], [("default", False, 900)], id="never a cut"),
         pytest.param([(100, {1: None}), (990, {1: 900})], [("default", True, 910)], id="a slow first base"),
-        pytest.param([(990, {1: 0}), (995, {1: 500})], [("default", True, 10)], id="a second, slower follower"),
+        pytest.param([(990, {1: 0}), (995, {1: 500})], [("default", True, 505)], id="the newest cuts are lost"),
         pytest.param([(100, {2: 0}), (990, {1: 0})], [("shop", True, 900), ("default", True, 10)], id="left out"),
         pytest.param([(990, {1: 0, 7: 0})], [("default", True, 10)], id="an unknown keyspace"),
         pytest.param([(9_000, {1: 0}), (100, {1: None})], [("default", True, 900)], id="a clock that was ahead"),

@@ -117,8 +117,17 @@ class AdminEndpoint:
         if not shards and ("keyspace" in query or not routing.filtered):  # every keyspace has a shard
             raise Unavailable("this node has not learned the routes yet")
         nodes = [{"name": name, "address": address} for name, address in routing.nodes]
+        archives = self._admin.archives
         return document(
-            request, {"version": routing.version, "shards": shards, "nodes": nodes, "cluster_id": self._cluster_id}
+            request,
+            {
+                "version": routing.version,
+                "shards": shards,
+                "nodes": nodes,
+                "cluster_id": self._cluster_id,
+                "cluster_version": archives.cluster_version(),
+                "time_ms": archives.time_ms(),
+            },
         )
 
     async def members(self, request: web.Request) -> web.Response:

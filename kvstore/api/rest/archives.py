@@ -1,4 +1,4 @@
-"""Endpoints for monitoring archives: followers report, and operators list or forget."""
+"""Endpoints for archives: followers report and ask for ancestors, restores add them, and operators list or forget."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import query_of
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KIB
-from kvstore.meta.archives import LOCATION_CHARS_MAX, ArchiveReport
+from kvstore.meta.archives import LOCATION_CHARS_MAX, ArchiveReport, RestoredFrom
 from kvstore.service.protocol import Archives
 
 _BODY_BYTES_MAX = 128 * KIB  # room for every keyspace
 _decode = msgspec.json.Decoder(ArchiveReport).decode
+_decode_restored = msgspec.json.Decoder(RestoredFrom).decode
 
 
 class ArchiveEndpoint:
@@ -31,6 +32,16 @@ class ArchiveEndpoint:
         report = decode_json(_decode, await self._bodies.read(request, _BODY_BYTES_MAX, "body"), "body")
         await self._archives.report(report)
         return document(request, {"location": report.location})
+
+    async def ancestors(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return document(request, {"clusters": await self._archives.ancestors()})
+
+    async def note_restore(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        restored = decode_json(_decode_restored, await self._bodies.read(request, _BODY_BYTES_MAX, "body"), "body")
+        await self._archives.note_restore(restored)
+        return document(request, {"clusters": restored.clusters})
 
     async def forget(self, request: web.Request) -> web.Response:
         location = query_of(request, frozenset({"location"})).get("location", b"").decode("utf-8", "replace")

@@ -14,7 +14,7 @@ from kvstore.base.damage import Repair
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, CredentialUpdate, NewCredential, PolicyDocument, Rotation
-from kvstore.meta.archives import ArchiveReport
+from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 from kvstore.runs.views import RunDetail, RunPage
@@ -117,7 +117,9 @@ def _workflow_schemas() -> Json:
 
 
 def _archive_schemas() -> Json:
-    _, bodies = msgspec.json.schema_components((ArchiveReport,), ref_template="#/components/schemas/{name}")
+    _, bodies = msgspec.json.schema_components(
+        (ArchiveReport, RestoredFrom), ref_template="#/components/schemas/{name}"
+    )
     seconds = {"type": "number", "minimum": 0}
     cut = _object({"name": _TEXT, "has_cut": {"type": "boolean"}, "age_seconds": seconds})
     cuts = {
@@ -125,8 +127,16 @@ def _archive_schemas() -> Json:
         "items": cut,
         "description": "Oldest first. Without a cut, the time spent waiting.",
     }
-    row = _object({"location": _TEXT, "interval_seconds": seconds, "age_limit_seconds": seconds, "keyspaces": cuts})
-    return {**bodies, "Archives": {"type": "array", "items": row}, "ArchiveDone": _object({"location": _TEXT})}
+    row = _object(
+        {"location": _TEXT, "interval_seconds": seconds, "age_limit_seconds": seconds, "keyspaces": cuts},
+        {"prune_error": {"type": ["string", "null"]}, "restored": {"type": "boolean"}},
+    )
+    return {
+        **bodies,
+        "Archives": {"type": "array", "items": row},
+        "ArchiveDone": _object({"location": _TEXT}),
+        "Ancestors": _object({"clusters": {"type": "array", "items": _TEXT}}),
+    }
 
 
 def _credential_schemas() -> Json:
@@ -192,8 +202,8 @@ def _data_schemas() -> Json:
             }
         ),
         "RangeHistoryPage": _range_history_schema(revisions, key, value, cursor),
-        "Snapshot": _object({"snapshot": _TEXT}),
-        "CutChanged": _object({"changed": {"type": "boolean"}}),
+        "Snapshot": _object({"snapshot": _TEXT}, {"time_ms": _COUNT}),
+        "CutChanged": _object({"changed": {"type": "boolean"}, "time_ms": _COUNT}),
         "WatchBody": _object({}, {"resume": {"type": ["string", "null"]}}),
         "Restored": _object({"revision": _COUNT}, {"end": _TEXT, "end_base64": _BASE64}),
         "RangeDeleted": _object({"deleted": _COUNT, "revision": _COUNT, "cursor": cursor}),
@@ -328,6 +338,8 @@ def _cluster_schemas(limits: Limits) -> Json:
             {
                 "version": _COUNT,
                 "cluster_id": _TEXT,
+                "cluster_version": _TEXT,
+                "time_ms": _COUNT,
                 "shards": {"type": "array", "items": route},
                 "nodes": {"type": "array", "items": _object({"name": _TEXT, "address": _TEXT})},
             }

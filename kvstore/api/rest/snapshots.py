@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 from aiohttp import web
@@ -36,7 +36,8 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SnapshotEndpoint:
-    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader, time_ms: Callable[[], int]) -> None:
+        self._time_ms = time_ms
         self._service = service
         self._limits = limits
         self._bodies = bodies
@@ -50,7 +51,8 @@ class SnapshotEndpoint:
         check_snapshot_operation(operation)
         taken = await self._call(request, query).read(operation)
         assert type(taken) is SnapshotTaken, f"taking a snapshot returned {type(taken).__name__}"
-        return document(request, {"snapshot": taken.token})
+        # A cut's time is read after it is taken, so that it holds no later write.
+        return document(request, {"snapshot": taken.token, **({"time_ms": self._time_ms()} if kind is TakeCut else {})})
 
     async def renew(self, request: web.Request) -> web.Response:
         query = query_of(request, _PARAMETERS | {"ttl"})
@@ -61,7 +63,7 @@ class SnapshotEndpoint:
 
     async def changed(self, request: web.Request) -> web.Response:
         changed = await self._send(request, query_of(request, _PARAMETERS), CheckCut, 0)
-        return document(request, {"changed": bool(changed)})
+        return document(request, {"changed": bool(changed), "time_ms": self._time_ms()})
 
     async def _keep(self, request: web.Request, query: dict[str, bytes], ttl_ms: int) -> web.Response:
         await self._send(request, query, RenewSnapshot, ttl_ms)

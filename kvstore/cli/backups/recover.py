@@ -6,7 +6,7 @@ Invariant: only `apply` without --dry-run modifies a data directory, and only af
 from __future__ import annotations
 
 import os
-import secrets
+import random
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -16,6 +16,7 @@ from typing import TypeVar
 import click
 import msgspec
 
+from kvstore.base.ids import recovered_id
 from kvstore.base.limits import MIB
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
@@ -110,7 +111,8 @@ async def survey_command(target: Target, directory: Path, out: Path | None = Non
 async def plan_command(target: Target, surveys: tuple[Path, ...], out: Path) -> None:
     """Choose the replica to recover each shard from. Pass the surveys of all surviving nodes."""
     try:
-        plan = make_plan([_read(path, NodeSurvey) for path in surveys], new_cluster=secrets.token_hex(16))
+        read = [_read(path, NodeSurvey) for path in surveys]
+        plan = make_plan(read, new_cluster=recovered_id(read[0].cluster, random.SystemRandom()))
     except NoPlan as error:
         for reason in error.reasons:
             note(reason)

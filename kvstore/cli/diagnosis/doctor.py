@@ -465,6 +465,17 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
 
 def _archives(evidence: Evidence) -> Iterator[Finding]:
     for archive in evidence.archives:
+        if error := archive.get("prune_error"):
+            yield Finding(
+                check="archive_not_pruned",
+                level=WARNING,
+                what=f"the archive at {archive['location']} is not being pruned: {error}",
+                why="it grows until its storage is full, and then stores no more cuts",
+                next=[
+                    f"kvctl archive prune {shlex.quote(archive['location'])} --dry-run",
+                    "check that the follower may delete files there",
+                ],
+            )
         behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
         if not behind:
             continue
@@ -477,7 +488,9 @@ def _archives(evidence: Evidence) -> Iterator[Finding]:
             what=f"the archive at {archive['location']} is behind: {what}",
             why=f"newer writes cannot be restored from it, for this keyspace{others}",
             next=[
-                "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
+                f"the cluster was restored from it, and has no follower yet: kvctl archive follow {url}"
+                if archive.get("restored")
+                else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
                 f"if it was stopped on purpose: kvctl archive forget {url}",
             ],
         )
