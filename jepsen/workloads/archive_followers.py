@@ -18,7 +18,8 @@ from jepsen.workloads.archive_check import Cut, Row
 from jepsen.workloads.failing_bucket import FailingBucket
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.archive.follower import Follower, Options, Superseded
+from kvstore.archive.follower import Follower, Options
+from kvstore.archive.ownership import Superseded
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import MemoryStore

@@ -12,17 +12,22 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import filterfalse, islice
 from typing import Final
 
 from kvstore.archive import cuts
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, D, IdleRecord, KeyspaceInfo
+from kvstore.backup.encryption import KeyMismatch, KeyMissing, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store
+from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.base.times import format_ms
 
 IDLE_READS_MAX: Final = 5  # a follower may replace the record between listing and reading
+MISSING_MAX: Final = 10_000
 SKIPPED_MAX: Final = 100  # consecutive damaged manifests
 
 Chain = tuple[Cut, ...]
@@ -45,6 +50,7 @@ class Series:
     floor: int  # the first number that has not been pruned
     last: int  # below `floor` if the series is empty
     merged: tuple[int, ...]  # the numbers that have a merged base, ascending
+    missing: tuple[int, ...] = ()  # the numbers that have no manifest, ascending
 
     @property
     def numbers(self) -> range:
@@ -64,6 +70,11 @@ class Span:
     gap: Gap | None = None  # what follows it
 
     @property
+    def numbers(self) -> range:
+        """Empty if all of its cuts are lost. The span then only carries its gap."""
+        return range(self.first, self.last + 1)
+
+    @property
     def is_open(self) -> bool:
         """Whether a follower can extend it."""
         return not self.ended and self.gap is None
@@ -72,7 +83,7 @@ class Span:
 @dataclass(frozen=True, slots=True)
 class Gap:
     from_ms: int
-    to_ms: int | None  # None if the newest manifest is damaged
+    to_ms: int | None  # None if the newest cut is lost
     reason: str
 
 
@@ -90,15 +101,15 @@ class Archive:
 
     def series_ids(self, *, unfinished: bool = False) -> list[str]:
         """Of the keyspaces, including deleted ones. With `unfinished`, also those that have only pieces."""
-        names = self.store.list("" if unfinished else "cuts/")
-        found = (cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name) for name in names)
-        return sorted({match["series"] for match in found if match} - {CLUSTER})
+        found = {one for top in ("cuts/", "pieces/")[: 1 + unfinished] for one in self.store.folders(top)}
+        return sorted(one for one in found - {CLUSTER} if cuts.NUMBERED.fullmatch(cuts.cut_name(one, 1)))
 
     def series(self, series: str) -> Series:
         # In this order, whatever a concurrent prune hides from the first listings is below the floor.
         merged, numbers, floor = self._numbers("bases", series), self._numbers("cuts", series), self.floor(series)
         last = max(numbers + merged + [floor - 1])
-        return Series(series, floor, last, tuple(number for number in merged if number >= floor))
+        missing = islice(filterfalse(set(numbers).__contains__, range(floor, last + 1)), MISSING_MAX)
+        return Series(series, floor, last, tuple(number for number in merged if number >= floor), tuple(missing))
 
     def floor(self, series: str) -> int:
         return max([1, *self._numbers("pruned", series)])
@@ -110,8 +121,12 @@ class Archive:
     def cut(self, series: str, number: int, *, merged: bool = False) -> Cut:
         """One manifest, checked in itself but not against its neighbours."""
         name = (cuts.base_name if merged else cuts.cut_name)(series, number)
-        cut = self._read(name, Cut)
-        if cut.archive != self.id:
+        archive = self.id  # the keys open that manifest, so a file that disagrees about encryption is at fault
+        try:
+            cut = self._read(name, Cut)
+        except (KeyMissing, NotEncrypted) as error:
+            raise BackupDamaged(str(error)) from None
+        if cut.archive != archive:
             raise BackupDamaged(f"{name} belongs to another archive")
         if (cut.keyspace.series, cut.number) != (series, number) or (merged and cut.kind != "base"):
             raise BackupDamaged(f"{name} holds another manifest: {cut.kind} {cut.number} of {cut.keyspace.series}")
@@ -121,9 +136,9 @@ class Archive:
 
     def newest(self, series: Series) -> Cut | None:
         """The newest manifest that can be read. The caller must notice if that is not the last."""
-        return self._readable(series.id, series.numbers[::-1])[0]
+        return self.first_intact(series.id, series.numbers[::-1])[0]
 
-    def _readable(self, series: str, numbers: range) -> tuple[Cut | None, str]:
+    def first_intact(self, series: str, numbers: range) -> tuple[Cut | None, str]:
         """The first of these manifests that is intact, and what was wrong before it."""
         damage = ""
         for number in numbers[:SKIPPED_MAX]:
@@ -141,6 +156,7 @@ class Archive:
         return manifest
 
     def idle_record(self) -> IdleRecord | None:
+        """None if it is damaged: without it, ranges only end earlier."""
         for _ in range(IDLE_READS_MAX):
             names = [name for name in self.store.list("idle/") if cuts.IDLE.fullmatch(name)]
             if not names:
@@ -149,10 +165,19 @@ class Archive:
                 record = cuts.decode(self._bytes(names[-1]), IdleRecord, names[-1])
             except FileNotFoundError:
                 continue
-            if record.archive != self.id:
-                raise BackupDamaged(f"{names[-1]} belongs to another archive")
-            return record
+            except (BackupDamaged, KeyMismatch):
+                break
+            return record if record.archive == self.id else None
         return None
+
+    def heads(self) -> list[Cut]:
+        """The newest intact manifest of each keyspace."""
+        return [head for series in self.series_ids() if (head := self.newest(self.series(series)))]
+
+    def latest_ms(self) -> int:
+        """The last time at which a follower wrote."""
+        documents = self.intact_cluster(), self.idle_record(), *self.heads()
+        return max(one.time_ms for one in documents if one is not None)
 
     def _read(self, name: str, kind: type[D]) -> D:
         try:
@@ -174,16 +199,63 @@ class Archive:
         """The manifest in force at the time (by default the newest), or else the oldest. Raises NoArchive."""
         numbers = self.series(CLUSTER).numbers
         if not numbers:
-            if self.series_ids():
+            if any(self.series(one).last for one in self.series_ids()):
                 raise BackupDamaged(f"cuts/{CLUSTER}/ is missing")
             raise NoArchive("there is no archive at this location")
         if time_ms is None:
             return self.cluster_manifest(numbers[-1])
-        later = bisect_right(numbers, time_ms, key=lambda number: self.cluster_manifest(number).time_ms)
+
+        def time_of(number: int) -> int:
+            """A damaged manifest gets the time of the one before, so it is chosen if it may have been in force."""
+            for one in range(number, numbers.start - 1, -1)[:SKIPPED_MAX]:
+                with suppress(BackupDamaged, NotEncrypted):
+                    return self.cluster_manifest(one).time_ms + (one < number)
+            return 0
+
+        later = bisect_right(numbers, time_ms, key=time_of)
         manifest = self.cluster_manifest(numbers[max(0, later - 1)])
         if manifest.archive != self.id:
             raise BackupDamaged(f"{cuts.cut_name(CLUSTER, manifest.number)} belongs to another archive")
         return manifest
+
+    def newest_cluster(self) -> ClusterManifest | None:
+        """The newest manifest that is intact. Raises WrongKey, KeyMissing or NewerFormat, which are not damage."""
+        for number in self.series(CLUSTER).numbers[::-1][:SKIPPED_MAX]:
+            try:
+                return self.cluster_manifest(number)
+            except cuts.NewerFormat:
+                raise
+            except (BackupDamaged, NotEncrypted):
+                continue
+        return None
+
+    def intact_cluster(self) -> ClusterManifest:
+        """Like `newest_cluster`, or else a substitute. Raises what `cluster_at` does if no manifest is intact."""
+        return self.newest_cluster() or self.substitute() or self.cluster_at()
+
+    def substitute(self) -> ClusterManifest | None:
+        """A manifest without credentials, limits and settings, made from the latest intact cut. It retains all."""
+        found = []
+        for series in map(self.series, self.series_ids()):
+            for number in series.numbers[::-1][:SKIPPED_MAX]:
+                with suppress(BackupDamaged, NotEncrypted):
+                    found.append(self._read(cuts.cut_name(series.id, number), Cut))
+                    break
+        if not found:
+            return None
+        cut = max(found, key=lambda one: one.time_ms)
+        return ClusterManifest(
+            format=cut.format,
+            archive=cut.archive,
+            time_ms=0,
+            number=1,
+            previous="",
+            follower="",
+            interval_ms=0,
+            retain_ms=DURATION_SECONDS_MAX * 1_000,
+            only=(cut.keyspace.name,),
+            cluster=cut.keyspace.cluster,
+        )
 
     # -- restorable ranges
 
@@ -200,7 +272,7 @@ class Archive:
         following: Cut | None = None  # the end or base after the cuts in hand
         number = series.last
         while number >= series.floor:
-            last, damage = self._readable(series.id, range(number, series.floor - 1, -1))
+            last, damage = self.first_intact(series.id, range(number, series.floor - 1, -1))
             if last is None:
                 if spans:
                     break
@@ -209,12 +281,12 @@ class Archive:
                 following, number = last, last.number - 1
                 continue
             begin = max(last.base, series.floor)
-            first = self._readable(series.id, range(begin, last.number))[0] or last
+            first = self.first_intact(series.id, range(begin, last.number))[0] or last
             span = Span(last.keyspace, first.number, last.number, first.time_ms, last.time_ms)
             if damage:
                 span = _closed(span, following) if following else span
-                gap = Gap(last.time_ms, following.time_ms if following else None, damage)
-                spans.append(replace(span, to_ms=last.time_ms, gap=gap))
+                gap = Gap(min(last.time_ms, span.to_ms), following.time_ms if following else None, damage)
+                spans.append(replace(span, to_ms=gap.from_ms, gap=gap))
             elif following is None:
                 idle_at, until_ms = idle.unchanged.get(series.id, (0, 0)) if idle else (0, 0)
                 spans.append(replace(span, to_ms=max(span.to_ms, until_ms)) if idle_at == number else span)
@@ -223,7 +295,21 @@ class Archive:
             else:
                 spans.append(_closed(span, following))
             following, number = first, begin - 1
-        return spans[::-1]
+        return [self._before_gap(span) for span in reversed(spans)]
+
+    def _before_gap(self, span: Span) -> Span:
+        """Leave out the cuts that a follower found to be lost. Its next base has a gap that begins before them."""
+        if span.gap is None:
+            return span
+
+        def time_of(number: int) -> int:
+            cut = self.first_intact(span.keyspace.series, range(number, span.last + 1))[0]
+            return cut.time_ms if cut else span.to_ms + 1
+
+        if time_of(span.last) <= span.to_ms:
+            return span
+        last = span.first - 1 + bisect_right(span.numbers, span.to_ms, key=time_of)
+        return replace(span, last=last, gap=replace(span.gap, from_ms=max(span.to_ms, span.from_ms)))
 
     def keyspaces(self, time_ms: int | None = None) -> list[str]:
         """The names of the keyspaces that existed at the time, or of those that have not ended, even within a gap."""
@@ -254,9 +340,16 @@ class Archive:
                 raise BackupDamaged(spans[-1].gap.reason)
             return self.chain(self.series(spans[-1].keyspace.series), spans[-1].last)
         span = _span_at(spans, time_ms, self.cluster_at().grace_ms, f"keyspace {keyspace!r}")
-        series, numbers = span.keyspace.series, range(span.first, span.last + 1)
-        later = bisect_right(numbers, time_ms, key=lambda number: self.cut(series, number).time_ms)
-        return self.chain(self.series(series), numbers[later - 1])
+        return self.chain(self.series(span.keyspace.series), self.number_at(span, time_ms))
+
+    def number_at(self, span: Span, time_ms: int) -> int:
+        """Of the span's last cut at or before the time. A damaged manifest is chosen if it may be that cut."""
+
+        def time_of(number: int) -> int:
+            cut = self.first_intact(span.keyspace.series, range(number, span.first - 1, -1))[0]
+            return cut.time_ms + (cut.number < number) if cut else 0
+
+        return span.first - 1 + bisect_right(span.numbers, time_ms, key=time_of)
 
     def chain(self, series: Series, number: int) -> Chain:
         """The shortest chain that restores the cut. Raises NotRestorable if that is pruned or an end."""

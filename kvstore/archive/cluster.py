@@ -10,12 +10,14 @@ from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame
 from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.versions import OLDEST
 
 
 @dataclass(frozen=True, slots=True)
 class Survey:
     cluster: str
     keyspaces: tuple[KeyspaceInfo, ...]  # all that the caller may see
+    version: str = OLDEST  # of the cluster; nodes before 0.5 do not say
 
 
 class Cluster(Protocol):
@@ -25,6 +27,12 @@ class Cluster(Protocol):
     """
 
     async def survey(self) -> Survey: ...
+
+    async def ancestors(self) -> list[str]:
+        """The clusters that this one was restored from."""
+
+    def time_ms(self) -> int | None:
+        """The cluster's Unix time, extrapolated from its last answer. None if its nodes are too old to tell it."""
 
     async def configuration(self) -> tuple[dict[str, Any], PolicyDocument]:
         """The settings that differ from their defaults, and the credentials and limits."""

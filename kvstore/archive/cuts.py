@@ -5,6 +5,8 @@
     pieces/SERIES/NUMBER-ATTEMPT-N   a piece of that cut or merged base
     pruned/SERIES/NUMBER             empty: whatever has a lower number no longer belongs to the archive
     idle/TIME.json                   an IdleRecord
+    wanted/SERIES/NUMBER             empty: asks the follower for a base with at least that number
+    histories/ID/                    a separate archive with the same layout
 
 Invariant: decoding returns a document whose bytes match its checksum, or raises BackupDamaged.
 Invariant: unknown fields are rejected. Names hold no user data, because they are not encrypted.
@@ -28,9 +30,12 @@ from kvstore.base.resume_token import origin_of
 from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
+LINEAGE_FORMAT = 2  # of a ClusterManifest: adds `earlier` and `keyspaces`
+HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
 GRACE_MS = 60_000
+NUMBER_MAX = 10**12 - 1
 MERGED = "m"  # the first letter of an attempt at a merged base; an attempt at a cut is named by its pin
 NUMBERED = re.compile(r"[a-z]+/(?P<series>[0-9a-f]{16}|cluster)/(?P<number>[0-9]{12})(?:\.json)?")
 PIECE = re.compile(
@@ -40,7 +45,11 @@ IDLE = re.compile(r"idle/[0-9]{15}-[0-9a-f]+\.json")
 _HEAD = re.compile(rb'\{"checksum":"([0-9a-f]{64})",')
 
 Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=253_402_214_400_000)]  # as a Unix time, within the year 9999
-Number = Annotated[int, msgspec.Meta(ge=1, lt=10**12)]
+Number = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
+
+
+class NewerFormat(BackupDamaged):
+    """The file is intact, but a later release wrote it. A follower must not replace it."""
 
 
 class _Strict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -108,6 +117,12 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
     cluster: str
     settings: dict[str, Any] = {}  # non-default placement settings
     policy: PolicyDocument = PolicyDocument()
+    earlier: tuple[str, ...] = ()  # the related clusters that were archived here before
+    keyspaces: dict[str, str] = {}  # the names of those that are followed, by series; some may have no cut yet
+
+    @property
+    def clusters(self) -> tuple[str, ...]:
+        return *self.earlier, self.cluster
 
     @property
     def grace_ms(self) -> int:
@@ -116,7 +131,10 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
 
 
 class IdleRecord(Document, frozen=True, kw_only=True):
-    """Extends the restorable ranges of idle keyspaces. Each record replaces the one before."""
+    """Extends the restorable ranges of idle keyspaces. Each record replaces the one before.
+
+    It also names the newest manifest of every other open series, CLUSTER included, so that its loss is noticed.
+    """
 
     unchanged: dict[str, tuple[Number, Milliseconds]]  # by series: a cut, and a time at which it was still current
 
@@ -138,6 +156,16 @@ def base_name(series: str, number: int) -> str:
 
 def floor_name(series: str, number: int) -> str:
     return f"pruned/{series}/{number:012}"
+
+
+def request_name(series: str, number: int) -> str:
+    return f"wanted/{series}/{number:012}"
+
+
+def piece_range(series: str, numbers: range) -> tuple[str, str, str]:
+    """The arguments of `Store.list` for the pieces of these cuts and their merged bases."""
+    folder = f"pieces/{series}/"
+    return folder, f"{folder}{numbers.start:012}", f"{folder}{numbers.stop:012}"
 
 
 def piece_name(series: str, number: int, attempt: str, index: int) -> str:
@@ -168,8 +196,8 @@ def decode(data: bytes, kind: type[D], name: str) -> D:
     if hashlib.sha256(b"{" + data[head.end() :]).hexdigest() != head[1].decode():
         raise BackupDamaged(f"{name} does not match its checksum")
     try:
-        if (found := msgspec.json.decode(data, type=_Version).format) != FORMAT:
-            raise BackupDamaged(f"{name} has format {found}; this program reads {FORMAT}")
+        if (found := msgspec.json.decode(data, type=_Version).format) not in (FORMAT, LINEAGE_FORMAT):
+            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {LINEAGE_FORMAT}")
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{name} can't be decoded: {error}") from None

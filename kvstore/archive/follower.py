@@ -1,8 +1,5 @@
 """Keeps an archive current: finds the keyspaces, and gives each a writer that runs at its own pace.
 
-The follower that started last owns the archive. It says so in a ClusterManifest, and an earlier one stops on seeing it.
-Until then both may write, which is safe: every manifest is created only if absent.
-
 Invariant: a failure of one keyspace, of the meta group or of retention delays no cut of another keyspace.
 Invariant: time, randomness and blocking calls come from the arguments and the event loop.
 """
@@ -13,15 +10,17 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
 from kvstore.archive import cuts, retention
-from kvstore.archive.catalog import Archive, NoArchive, NotRestorable
+from kvstore.archive.audit import OnRead
+from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
+from kvstore.archive.ownership import Claim, ForeignArchive, choose_history, is_related
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
@@ -32,34 +31,37 @@ from kvstore.base.errors import KVError, NotFound
 from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
+from kvstore.base.versions import ClusterVersion, Feature
 
 logger = logging.getLogger(__name__)
 
 BLOCKING_CALLS_MAX = 32
 RENEW_CHECK_SECONDS = 5.0
+SURVEY_SECONDS_MAX = 300.0  # finds the keyspace of a guest's cut before its pin expires
 RETRY_SECONDS = 1.0  # doubles, up to the interval
 REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
+RETAIN_SECONDS = 7 * 86_400.0  # of a new archive
 REBASE_BYTES_MIN = 64 * MIB
 REBASE_PIECES = 20_000  # a restore holds a chain's manifests in memory
+LIST_INTERVALS = 10  # between checks that the files of the newest chains exist
+READ_INTERVALS = 2_880  # between checks of their contents
+OVERTAKEN_MAX = 3  # in a row, before it counts as a failure
+PATIENCE_SECONDS = 60.0  # of `catch_up`, with an activity that keeps failing
+CATCH_UP_STEPS_MAX = 10
+_CONTESTED = "another process keeps writing to the archive, or deleting from it"
 _TEMPORARY = (KVError, StoreError, BackupDamaged, NotRestorable, ScratchFailed, OSError)
 
 T = TypeVar("T")
 
 
-class Superseded(Exception):
-    """The archive no longer belongs to this follower."""
-
-
-class NotAnArchive(Exception):
-    """The location holds other files."""
-
-
 @dataclass(frozen=True, slots=True)
 class Options:
     interval: float = 30.0  # seconds, like the other durations
-    retain: float = 7 * 86_400.0
+    retain: float | None = None  # None keeps the archive's
     only: tuple[str, ...] = ()
+    adopt: bool = False  # start a separate history if the archive is another cluster's
+    prunes: bool = True
     bytes_per_second: float = 14.0 * MIB
     increments_max: int = 3_000  # a longer chain is merged into a base
     prune_seconds: float = 600.0
@@ -70,7 +72,10 @@ def _no_progress() -> AbstractContextManager[Advance]:
 
 
 class Follower:
-    """Either `run` it, or `start` it and call `step` and `maintain`. Create it on its event loop."""
+    """Either `run` it, or `start` it and call `step` and `maintain`, or call `cut`. Create it on its event loop.
+
+    `on_read` is called in a blocking call that checks contents, and may pause it.
+    """
 
     def __init__(
         self,
@@ -82,21 +87,26 @@ class Follower:
         rng: random.Random,
         blocking: Blocking,
         progress: Callable[[], AbstractContextManager[Advance]] = _no_progress,
+        on_read: OnRead = lambda _size: None,
     ) -> None:
+        self._cluster = cluster
+        self._location = store
         self._options = options
-        self._run_blocking = blocking
-        self._calls = asyncio.Semaphore(BLOCKING_CALLS_MAX)
-        self._archive = Archive(store)
-        fetcher = Fetcher(cluster, store, self._blocking, bytes_per_second=options.bytes_per_second)
-        refresh_ms = int(options.retain * 1_000 / 2)
-        self._shared = Shared(cluster, self._archive, fetcher, self._blocking, clock, progress, refresh_ms)
+        self._clock = clock
         self._rng = rng
+        self._run_blocking = blocking
+        self._progress = progress
+        self._on_read = on_read
+        self._calls = asyncio.Semaphore(BLOCKING_CALLS_MAX)
         self._loop = asyncio.get_running_loop()
-        self._id = rng.randbytes(8).hex()
-        self._manifest: ClusterManifest | None = None  # the newest, once it is this follower's
+        self.is_started = False
+        self._prune_error = ""  # of the last attempt
+        self._version = ClusterVersion()
         self._writers: dict[str, SeriesWriter] = {}  # by series
         self._endings: dict[str, str] = {}  # why a writer's keyspace is gone
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
+        self._swept: dict[str, int] = {}  # see `retention.prune`
+        self._present_at = self._loop.time()  # when the archive was last seen
         self._stepped = asyncio.Event()
         self._warned: dict[str, float] = {}  # when each failing activity was last logged
 
@@ -105,47 +115,71 @@ class Follower:
             return await self._run_blocking(call)
 
     def ages(self) -> dict[int, float | None]:
-        """By keyspace number: seconds since it last equalled its newest stored cut, or None if not known yet."""
+        """By keyspace number: seconds since it last equalled its newest restorable cut, or None if not known yet."""
+        unseen = self._loop.time() - self._present_at - self._options.interval
         return {
-            writer.keyspace.number: None if writer.current_at is None else self._loop.time() - writer.current_at
+            writer.keyspace.number: None if (age := writer.age()) is None else max(age, unseen)
             for series, writer in self._writers.items()
             if series not in self._endings
         }
 
-    async def start(self) -> None:
-        """Take over the archive, or create it. Raises any error of the cluster or store, or NotAnArchive."""
-        survey = await self._shared.cluster.survey()
-        configuration = await self._configuration(survey)
+    @property
+    def latest_ms(self) -> int:
+        """The latest time that a started follower knows the archive to cover."""
+        return self._shared.latest_ms
+
+    def prune_error(self) -> str:
+        """Why the last attempt to prune failed, if the cluster can record that."""
+        return self._prune_error if self._version.allows(Feature.LINEAGE) else ""
+
+    async def start(self, *, guest: bool = False) -> None:
+        """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
+        cluster, options = self._cluster, self._options
+        survey = await cluster.survey()
+        now_ms = cluster.time_ms() or self._clock.wall_ms()
+        store = await choose_history(
+            cluster, survey, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt
+        )
+        self._archive = archive = Archive(store)
+        self._claim = claim = Claim(archive, self._rng, guest=guest)
+        fetcher = Fetcher(cluster, store, self._blocking, bytes_per_second=options.bytes_per_second)
+        shared = Shared(cluster, archive, fetcher, self._blocking, self._clock, self._progress, claim.require_present)
+        self._shared = shared
         while True:
-            newest, idle, heads = await self._blocking(self._read_archive)
+            newest = await self._blocking(claim.read)
+            idle, heads = (
+                await self._blocking(lambda: (archive.idle_record(), archive.heads())) if newest else (None, [])
+            )
+            self._options = _continuing(options, newest, guest=guest)
             known = {one.name for one in survey.keyspaces} | {head.keyspace.name for head in heads}
-            if unknown := [name for name in self._options.only if name not in known]:
+            if unknown := [name for name in options.only if name not in known]:
                 raise NotFound(f"there is no keyspace {unknown[0]!r}, or you have no grant on it")
             labels = [document.time_ms for document in (newest, idle, *heads) if document is not None]
-            self._shared.latest_ms = max([self._shared.latest_ms, *labels])
-            try:
-                await self._append(newest, configuration)
+            shared.latest_ms = max([shared.latest_ms, *labels])
+            with suppress(AlreadyExists):  # another follower wrote first
+                await self._record_cluster(survey, always=not guest)
                 break
-            except AlreadyExists:
-                continue  # another follower wrote first
-        if self._shared.latest_ms > self._shared.clock.wall_ms() + CLOCK_WARNING_MS:
-            logger.warning("the clock is behind the archive; cuts are labelled %s", format_ms(self._shared.latest_ms))
+        assert claim.manifest is not None
+        shared.grace_ms, shared.refresh_ms = claim.manifest.grace_ms, claim.manifest.retain_ms // 2
+        if shared.latest_ms > shared.now_ms() + CLOCK_WARNING_MS:
+            logger.warning("the clock is behind the archive; cuts are labelled %s", format_ms(shared.latest_ms))
         if idle is not None:
-            self._shared.unchanged, self._recorded = dict(idle.unchanged), idle.unchanged
+            shared.unchanged, self._recorded = dict(idle.unchanged), idle.unchanged
         for head in heads:
             if head.kind != "end":
                 self._add_writer(head.keyspace)
         self._adopt(survey)
+        self.is_started, self._present_at = True, self._loop.time()
 
     async def step(self) -> None:
-        """One round of all keyspaces. Failures that may pass are logged. Raises Superseded or KeyMismatch."""
+        """One round of all keyspaces. Failures that may pass are logged. Raises Superseded, Refused or KeyMismatch."""
         await self._try("cluster", self._survey)
         await asyncio.gather(*(self._advance(series) for series in list(self._writers)))
         await self._try("idle keyspaces", self._record_idle)
 
     async def run(self) -> None:
-        """Until cancelled. Raises Superseded, NotAnArchive or KeyMismatch."""
-        while self._manifest is None:
+        """Until cancelled. Raises Superseded, Refused or KeyMismatch."""
+        while not self.is_started:
             if await self._try("start", self.start):
                 break
             await asyncio.sleep(min(RETRY_SECONDS, self._options.interval))
@@ -154,10 +188,82 @@ class Follower:
         tasks.spawn(self._keep_surveying(tasks))
         tasks.spawn(self._keep_recording())
         tasks.spawn(self._keep_maintaining())
+        tasks.spawn(self._keep_checking(LIST_INTERVALS, None))
+        tasks.spawn(self._keep_checking(READ_INTERVALS, self._on_read))
         try:
             raise await failed
         finally:
             await tasks.close()
+
+    # -- on request
+
+    async def cut(self, *, base: bool = False) -> list[cuts.Cut]:
+        """Like `catch_up`, beside a follower or without one. Reads every file of the returned cuts' chains."""
+        await self.start(guest=True)
+        for _ in range(2):  # the second round replaces the chains that the first found damaged
+            await self._cut_with_requests(base=base)
+            base = False
+            for writer in self._writers.values():
+                await self._persist(f"check of {writer.keyspace.name}", partial(writer.check, self._on_read))
+            if not (losses := [writer.loss.reason for writer in self._writers.values() if writer.loss]):
+                return [writer.head for writer in self._writers.values() if writer.head is not None]
+        raise BackupDamaged(losses[0])
+
+    async def _cut_with_requests(self, *, base: bool) -> None:
+        """A follower would take each number before a base is read, so it is asked to read one too."""
+        store, requests = self._archive.store, []
+        try:
+            for series, writer in self._writers.items():
+                await writer.load()
+                if writer.head is not None and series not in self._endings and (base or writer.needs_base):
+                    writer.wanted = writer.head.number + 1
+                    requests.append(cuts.request_name(series, writer.wanted))
+                    await self._blocking(partial(put, store, requests[-1], b""))
+            await self.catch_up()
+        finally:
+            for name in requests:
+                await self._blocking(partial(store.delete, name))
+
+    async def catch_up(self) -> None:
+        """Return once all that was acknowledged before the call is restorable. `run` must not be running."""
+        tasks = Tasks()
+
+        async def all_keyspaces() -> None:
+            await asyncio.gather(*(tasks.spawn(self._catch_up(one), awaited=True) for one in self._writers))
+
+        try:
+            if not await self._try("cluster", self._survey):
+                await all_keyspaces()  # the data does not depend on the meta group
+                await self._persist("cluster", self._survey)
+            await all_keyspaces()
+        finally:
+            await tasks.close()
+        await self._persist("idle keyspaces", self._record_idle)
+
+    async def _catch_up(self, series: str) -> None:
+        writer = self._writers[series]
+        activity = f"keyspace {writer.keyspace.name}"
+        stored = await self._persist(activity, partial(self._blocking, partial(self._archive.series, series)))
+        for _ in range(CATCH_UP_STEPS_MAX):
+            try:
+                is_current = await self._persist(activity, partial(self._step, series))
+            except Overtaken:  # the other writer may have begun the next cut before this call, but not the one after it
+                await self._persist(activity, writer.load)
+                is_current = writer.head is not None and writer.head.number >= stored.last + 2
+            if series not in self._writers or (is_current and not writer.needs_base):
+                return
+        raise StoreError(f"{activity}: {_CONTESTED}")
+
+    async def _persist(self, activity: str, work: Callable[[], Awaitable[T]]) -> T:
+        deadline = self._loop.time() + PATIENCE_SECONDS
+        while True:
+            try:
+                return await work()
+            except _TEMPORARY as error:
+                if self._loop.time() >= deadline:
+                    raise
+                self._warn(activity, error)
+            await asyncio.sleep(RETRY_SECONDS)
 
     # -- loops
 
@@ -168,11 +274,12 @@ class Follower:
             for series in self._writers:
                 if series not in running:
                     running[series] = tasks.spawn(self._keep_following(series, tasks))
-            await asyncio.sleep(self._options.interval)
+            await asyncio.sleep(min(self._options.interval, SURVEY_SECONDS_MAX))
             await self._try("cluster", self._survey)
 
     async def _keep_following(self, series: str, tasks: Tasks) -> None:
-        renewing = tasks.spawn(self._keep_renewing(self._writers[series]))
+        writer = self._writers[series]
+        renewing = tasks.spawn(self._keep_renewing(writer))
         pause = RETRY_SECONDS
         while series in self._writers:
             due = self._loop.time() + self._options.interval
@@ -181,7 +288,10 @@ class Follower:
             else:
                 due, pause = min(due, self._loop.time() + pause), min(2 * pause, self._options.interval)
             self._stepped.set()
-            await asyncio.sleep(max(0.0, due - self._loop.time()))
+            writer.pin_lost.clear()
+            with suppress(TimeoutError):  # a guest's pin must be renewed before it expires, however long the interval
+                async with asyncio.timeout_at(due):
+                    await writer.pin_lost.wait()
         renewing.cancel()
 
     async def _keep_renewing(self, writer: SeriesWriter) -> None:
@@ -199,51 +309,79 @@ class Follower:
             await asyncio.sleep(self._options.interval / 2)
 
     async def _keep_maintaining(self) -> None:
-        pause = max(self._options.interval, min(self._options.prune_seconds, self._options.retain / 4))
+        pause = max(self._options.interval, min(self._options.prune_seconds, self._shared.refresh_ms / 2_000))
         await asyncio.sleep(min(pause, 2 * self._options.interval))  # a follower that restarts often must get here too
         while True:
             await self.maintain()
             await asyncio.sleep(pause)
 
+    async def _keep_checking(self, intervals: int, on_read: OnRead | None) -> None:
+        """The first pass follows the start closely: restarting the follower is how an operator reacts to damage."""
+        await asyncio.sleep(self._options.interval * (1 if on_read else intervals))
+        while True:
+            passed = await self.check(on_read)
+            await asyncio.sleep(self._options.interval * (intervals if passed else LIST_INTERVALS))
+
+    async def check(self, on_read: OnRead | None = None) -> bool:
+        """Check each keyspace's newest chain. Returns whether all could be checked."""
+        writers = list(self._writers.values())
+        return all([await self._try(f"check of {one.keyspace.name}", partial(one.check, on_read)) for one in writers])
+
     async def _try(self, activity: str, work: Callable[[], Awaitable[object]]) -> bool:
         try:
             await work()
         except _TEMPORARY as error:
-            if self._loop.time() - self._warned.get(activity, -REPEAT_WARNING_SECONDS) >= REPEAT_WARNING_SECONDS:
-                self._warned[activity] = self._loop.time()
-                logger.warning("%s: failed, and will be retried: %s", activity, error)
+            self._warn(activity, error)
             return False
         if self._warned.pop(activity, None) is not None:
             logger.info("%s: working again", activity)
         return True
 
+    def _warn(self, activity: str, error: Exception) -> None:
+        if self._loop.time() - self._warned.get(activity, -REPEAT_WARNING_SECONDS) >= REPEAT_WARNING_SECONDS:
+            self._warned[activity] = self._loop.time()
+            logger.warning("%s: failed, and will be retried: %s", activity, error)
+
     # -- keyspaces
 
     async def _advance(self, series: str) -> bool:
-        writer = self._writers[series]
-
         async def work() -> None:
-            try:
-                if series not in self._endings:
-                    await writer.step()
-                elif await writer.end(self._endings[series]):
-                    del self._writers[series]
-                    self._endings.pop(series, None)
-            except Overtaken:
-                await self._require_ownership()
-                raise StoreError("an earlier follower is still writing to the archive") from None
+            for _ in range(OVERTAKEN_MAX):
+                with suppress(Overtaken):
+                    await self._step(series)
+                    return
+            raise StoreError(_CONTESTED)
 
-        return await self._try(f"keyspace {writer.keyspace.name}", work)
+        return await self._try(f"keyspace {self._writers[series].keyspace.name}", work)
+
+    async def _step(self, series: str) -> bool:
+        """Returns whether the keyspace's newest cut is now known to be current."""
+        writer = self._writers[series]
+        try:
+            if series not in self._endings:
+                return await writer.step()
+            if await writer.end(self._endings[series]):
+                del self._writers[series]
+                self._endings.pop(series, None)
+            return False
+        except Overtaken:
+            await self._blocking(self._claim.require)
+            raise
 
     async def _survey(self) -> None:
-        newest = await self._require_ownership()
-        survey = await self._shared.cluster.survey()
+        newest = await self._blocking(self._claim.require)
+        self._present_at = self._loop.time()
+        for name in await self._blocking(partial(self._archive.store.list, "wanted/")):
+            found = cuts.NUMBERED.fullmatch(name)
+            writer = self._writers.get(found["series"]) if found else None
+            if found and writer and writer.head and writer.wanted < int(found["number"]) <= writer.head.number + 1:
+                writer.wanted = int(found["number"])
+        survey = await self._cluster.survey()
+        await self._require_relation(newest, survey)
         try:
-            configuration = await self._configuration(survey)
-            if any(getattr(newest, name) != value for name, value in configuration.items()):
-                await self._append(newest, configuration)
+            await self._record_cluster(survey)
         except AlreadyExists:
-            await self._require_ownership()
+            await self._blocking(self._claim.require)
         finally:
             self._adopt(survey)
 
@@ -259,83 +397,66 @@ class Follower:
             if series not in listed
         }
 
+    def _is_followed(self, keyspace: KeyspaceInfo) -> bool:
+        return not self._options.only or keyspace.name in self._options.only
+
     def _add_writer(self, keyspace: KeyspaceInfo) -> None:
-        if keyspace.series not in self._writers and (not self._options.only or keyspace.name in self._options.only):
+        if keyspace.series not in self._writers and self._is_followed(keyspace):
             self._writers[keyspace.series] = SeriesWriter(self._shared, keyspace)
 
     async def _record_idle(self) -> None:
-        unchanged, store = dict(self._shared.unchanged), self._archive.store
+        newest, store = self._claim.manifest, self._archive.store
+        assert newest is not None
+        unchanged = {**self._shared.unchanged, CLUSTER: (newest.number, newest.time_ms)}
         if unchanged == self._recorded:
             return
         time_ms = self._shared.label(after=self._shared.latest_ms)
         record = cuts.sealed(
-            IdleRecord(format=cuts.FORMAT, archive=self._archive.id, time_ms=time_ms, unchanged=unchanged)
+            IdleRecord(format=cuts.FORMAT, archive=newest.archive, time_ms=time_ms, unchanged=unchanged)
         )
 
-        def replace() -> None:
+        def write() -> None:
+            self._claim.require_present()
             put(store, cuts.idle_name(record), cuts.encode(record))
-            for name in store.list("idle/"):
-                if cuts.IDLE.fullmatch(name) and name < cuts.idle_name(record):
+            for name in store.list("idle/", end=cuts.idle_name(record)):
+                if cuts.IDLE.fullmatch(name):
                     store.delete(name)
 
-        await self._blocking(replace)
+        await self._blocking(write)
         self._recorded = unchanged
 
     # -- the cluster's series
 
-    def _read_archive(self) -> tuple[ClusterManifest | None, IdleRecord | None, list[cuts.Cut]]:
-        """Blocks. The newest ClusterManifest, the idle record, and each series' newest manifest."""
-        archive = self._archive
-        try:
-            newest = archive.cluster_at()
-        except NoArchive:
-            if others := [name for name in archive.store.list() if not name.startswith(f"cuts/{CLUSTER}/")]:
-                raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}") from None
-            return None, None, []
-        heads = [archive.newest(archive.series(series)) for series in archive.series_ids()]
-        return newest, archive.idle_record(), [head for head in heads if head is not None]
+    async def _require_relation(self, newest: ClusterManifest, survey: Survey) -> None:
+        if newest.cluster != survey.cluster and not is_related(newest, survey.cluster, await self._cluster.ancestors()):
+            raise ForeignArchive(f"it belongs to cluster {newest.cluster}, and this is now cluster {survey.cluster}")
 
-    async def _configuration(self, survey: Survey) -> dict[str, Any]:
-        """The fields of a ClusterManifest that come from the cluster."""
-        if self._options.only:
-            return {"cluster": survey.cluster}
-        settings, policy = await self._shared.cluster.configuration()
-        return {"cluster": survey.cluster, "settings": settings, "policy": policy}
-
-    async def _append(self, newest: ClusterManifest | None, configuration: dict[str, Any]) -> None:
-        """Raises AlreadyExists."""
-        manifest = cuts.sealed(
-            ClusterManifest(
-                format=cuts.FORMAT,
-                archive=newest.archive if newest else self._rng.randbytes(16).hex(),
-                time_ms=self._shared.label(after=newest.time_ms if newest else 0),
-                number=newest.number + 1 if newest else 1,
-                previous=newest.checksum if newest else "",
-                follower=self._id,
-                interval_ms=int(self._options.interval * 1_000),
-                retain_ms=int(self._options.retain * 1_000),
-                only=self._options.only,
-                **configuration,
-            )
-        )
-        name = cuts.cut_name(CLUSTER, manifest.number)
-        await self._blocking(partial(put, self._archive.store, name, cuts.encode(manifest)))
-        self._archive.id, self._shared.grace_ms, self._manifest = manifest.archive, manifest.grace_ms, manifest
-        if newest is not None and newest.cluster != manifest.cluster:
-            logger.warning(
-                "the archive followed cluster %s; cluster %s starts a separate history",
-                newest.cluster,
-                manifest.cluster,
-            )
-
-    async def _require_ownership(self) -> ClusterManifest:
-        try:
-            newest = await self._blocking(self._archive.cluster_at)
-        except NoArchive:
-            raise Superseded("the archive has been removed") from None
-        if newest.follower != self._id:
-            raise Superseded("another follower has taken over the archive")
-        return newest
+    async def _record_cluster(self, survey: Survey, *, always: bool = False) -> None:
+        """Store a ClusterManifest if it would differ from the newest. Raises AlreadyExists."""
+        options, newest = self._options, self._claim.manifest
+        if always and newest is not None:  # another cluster may have created the history since it was chosen
+            await self._require_relation(newest, survey)
+        assert options.retain is not None
+        fields: dict[str, Any] = {
+            "format": newest.format if newest else cuts.FORMAT,
+            "interval_ms": int(options.interval * 1_000),
+            "retain_ms": int(options.retain * 1_000),
+            "only": options.only,
+            "cluster": survey.cluster,
+        }
+        # A guest keeps the format, because the follower may be of an older release.
+        self._version = ClusterVersion(survey.version)
+        if self._version.allows(Feature.LINEAGE) and not (self._claim.guest and newest):
+            fields["format"] = cuts.LINEAGE_FORMAT
+        if fields["format"] == cuts.LINEAGE_FORMAT:
+            fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}
+        if not options.only:
+            fields["settings"], fields["policy"] = await self._cluster.configuration()
+        if always or newest is None or any(getattr(newest, name) != value for name, value in fields.items()):
+            time_ms = self._shared.label(after=newest.time_ms if newest else 0)
+            await self._blocking(partial(self._claim.append, time_ms, fields))
+            if newest is not None and newest.cluster != survey.cluster:
+                logger.warning("cluster %s continues the archive of cluster %s", survey.cluster, newest.cluster)
 
     # -- retention
 
@@ -343,7 +464,8 @@ class Follower:
         """Merge long chains, one at a time, and prune. Failures that may pass are logged."""
         for writer in list(self._writers.values()):
             await self._try(f"new base of {writer.keyspace.name}", partial(self._rebase, writer))
-        await self._try("pruning", self._prune)
+        if self._options.prunes:
+            await self._try("pruning", self._prune)
 
     async def _rebase(self, writer: SeriesWriter) -> None:
         head, archive, name = writer.head, self._archive, writer.keyspace.name
@@ -361,17 +483,33 @@ class Follower:
                 attempt = self._rng.randbytes(8).hex()
                 if merged := await self._blocking(partial(retention.rebase, archive, series, attempt)):
                     logger.info("%s: merged a base at cut %d: keys=%d", name, merged.number, merged.records)
+                    self._swept[series] = min(self._swept.get(series, 0), merged.number)
                 writer.added_bytes = max(0, writer.added_bytes - added[0])
                 writer.added_pieces = max(0, writer.added_pieces - added[1])
         except BackupDamaged as error:
-            logger.error("%s: the stored chain is damaged, so the next cut is a base: %s", name, error)
-            writer.needs_base = "the chain was damaged"
+            logger.error("%s: the stored chain cannot be merged, so the next cut is a base: %s", name, error)
+            await writer.check(self._on_read)
+            writer.wanted = head.number + 1
 
     async def _prune(self) -> None:
-        await self._require_ownership()  # a later follower may retain more
-        cutoff_ms = self._shared.clock.wall_ms() - int(self._options.retain * 1_000)
-        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms))
-        if pruned.files:
-            logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
-        if pruned.problems:
-            raise BackupDamaged(pruned.problems[0])
+        newest = await self._blocking(self._claim.require)  # a later follower may retain more
+        cutoff_ms = self._shared.now_ms() - newest.retain_ms
+        try:
+            pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
+            if pruned.files:
+                logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
+            if pruned.problems:
+                raise BackupDamaged(pruned.problems[0])
+        except _TEMPORARY as error:
+            self._prune_error = str(error)
+            raise
+        self._prune_error = ""
+
+
+def _continuing(options: Options, newest: ClusterManifest | None, *, guest: bool) -> Options:
+    """The options, completed from the archive. A guest changes none that are stored."""
+    if newest is None:
+        return replace(options, retain=options.retain or RETAIN_SECONDS)
+    if guest and newest.follower:
+        options = replace(options, interval=newest.interval_ms / 1_000, only=newest.only)
+    return replace(options, retain=options.retain or newest.retain_ms / 1_000)

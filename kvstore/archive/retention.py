@@ -45,10 +45,17 @@ class Attempt:
 
 @dataclass(slots=True)
 class Pruned:
+    dry_run: bool = False  # if so, the counts say what would be deleted
     cuts: int = 0
     files: int = 0  # all that were deleted
     orphans: int = 0  # pieces of failed attempts, and unfinished uploads
     problems: list[str] = field(default_factory=list)  # damage that kept a series from being pruned
+    kept_from: dict[str, int] = field(default_factory=dict)  # by name: the oldest cut left of a pruned keyspace
+
+    def delete(self, store: Store, name: str) -> None:
+        if not self.dry_run:
+            store.delete(name)
+        self.files += 1
 
 
 def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
@@ -56,7 +63,7 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     series, store = archive.series(series_id), archive.store
     newest = next(archive.bases(series)).number
     # An interrupted merge is repeated at the same cut, because only a manifest there makes its pieces orphans.
-    interrupted = [number for number, merged in _pieces(store, series_id) if merged and newest < number <= series.last]
+    interrupted = [number for number, merged in _pieces(store, series_id, range(newest + 1, series.last + 1)) if merged]
     chain = archive.chain(series, min(interrupted, default=series.last))
     if len(chain) == 1:
         return None
@@ -78,23 +85,30 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     return base
 
 
-def prune(archive: Archive, cutoff_ms: int) -> Pruned:
-    """Delete the chains that no time from `cutoff_ms` on needs, and orphaned pieces. Raises NoArchive."""
-    pruned = Pruned()
+def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dict[str, int] | None = None) -> Pruned:
+    """Delete the chains that no time from `cutoff_ms` on needs, and orphaned pieces. Raises NoArchive.
+
+    A caller that keeps `swept` spares later calls the search for orphans among the cuts that this one has searched.
+    """
+    pruned, swept = Pruned(dry_run=dry_run), {} if swept is None else swept
     oldest_ms = min(cutoff_ms, archive.cluster_at().time_ms)
     for series_id in archive.series_ids(unfinished=True):
         try:
             series = archive.series(series_id)
-            _raise_floor(archive, series, _floor_for(archive, series, cutoff_ms), pruned)
-            series = archive.series(series_id)
-            _remove_orphans(archive, series, pruned)
-            if series.numbers:
-                oldest_ms = min(oldest_ms, archive.cut(series_id, series.floor).time_ms)
+            floor = _floor_for(archive, series, cutoff_ms)
+            _raise_floor(archive, series, floor, pruned)
+            _remove_orphans(archive, series, range(max(floor, swept.get(series_id, 0)), series.last + 1), pruned)
+            swept[series_id] = series.last
+            if floor <= series.last and (oldest := archive.first_intact(series_id, range(floor, series.last + 1))[0]):
+                oldest_ms = min(oldest_ms, oldest.time_ms)
+                if floor > series.floor:
+                    pruned.kept_from[oldest.keyspace.name] = oldest.time_ms
         except BackupDamaged as error:
             pruned.problems.append(str(error))
     if not pruned.problems:
-        _raise_floor(archive, archive.series(CLUSTER), archive.cluster_at(oldest_ms).number, pruned)
-    pruned.orphans += archive.store.clean()
+        with suppress(BackupDamaged):  # the manifest in force then is lost; a later call passes it
+            _raise_floor(archive, archive.series(CLUSTER), archive.cluster_at(oldest_ms).number, pruned)
+    pruned.orphans += 0 if dry_run else archive.store.clean()
     return pruned
 
 
@@ -114,8 +128,10 @@ def _floor_for(archive: Archive, series: Series, cutoff_ms: int) -> int:
 
 
 def _is_obsolete(archive: Archive, end: Cut, cutoff_ms: int) -> bool:
-    """The last chain of a lost cluster may be the only copy, so it stays until its name has a later history."""
-    return end.reason == DELETED or any(
+    """The last chain of a lost cluster may be the only copy, so it stays until a descendant has its keyspace."""
+    if end.reason == DELETED:
+        return True
+    return end.keyspace.cluster in archive.cluster_at().clusters and any(
         span.keyspace.name == end.keyspace.name
         and span.keyspace.series != end.keyspace.series
         and span.from_ms <= cutoff_ms
@@ -128,21 +144,21 @@ def _raise_floor(archive: Archive, series: Series, floor: int, pruned: Pruned) -
     """Also finishes an interrupted prune."""
     store = archive.store
     if floor > series.floor:
-        put(store, cuts.floor_name(series.id, floor), b"")
+        if not pruned.dry_run:
+            put(store, cuts.floor_name(series.id, floor), b"")
         pruned.cuts += 0 if series.id == CLUSTER else floor - series.floor
     if floor == 1:
         return
-    for folder in ("cuts", "bases", "pieces", "pruned"):
-        for name in store.list(f"{folder}/{series.id}/"):
+    for folder in ("cuts", "bases", "pieces", "wanted", "pruned"):
+        for name in store.list(f"{folder}/{series.id}/", end=f"{folder}/{series.id}/{floor:012}"):
             match = cuts.NUMBERED.fullmatch(name) or cuts.PIECE.fullmatch(name)
             if match and int(match["number"]) < floor:
-                store.delete(name)
-                pruned.files += 1
+                pruned.delete(store, name)
 
 
-def _remove_orphans(archive: Archive, series: Series, pruned: Pruned) -> None:
-    for (number, merged), names in _pieces(archive.store, series.id).items():
-        if number not in (series.merged if merged else series.numbers):
+def _remove_orphans(archive: Archive, series: Series, numbers: range, pruned: Pruned) -> None:
+    for (number, merged), names in _pieces(archive.store, series.id, numbers).items():
+        if merged and number not in series.merged:
             continue
         # The files of a single attempt without a failed upload are the manifest's, which then need not be read.
         # The exception is a manifest without pieces, such as an end; its orphans stay until it is pruned.
@@ -152,15 +168,14 @@ def _remove_orphans(archive: Archive, series: Series, pruned: Pruned) -> None:
         named = {piece.file for piece in archive.cut(series.id, number, merged=merged).pieces}
         for name in names:
             if name not in named:
-                archive.store.delete(name)
-                pruned.files += 1
+                pruned.delete(archive.store, name)
                 pruned.orphans += 1
 
 
-def _pieces(store: Store, series: str) -> dict[tuple[int, bool], list[str]]:
+def _pieces(store: Store, series: str, numbers: range) -> dict[tuple[int, bool], list[str]]:
     """The stored pieces by number, and by whether they are of a merged base."""
     found = defaultdict(list)
-    for name in store.list(f"pieces/{series}/"):
+    for name in store.list(*cuts.piece_range(series, numbers)):
         if match := cuts.PIECE.fullmatch(name):
             found[int(match["number"]), match["attempt"].startswith(cuts.MERGED)].append(name)
     return found

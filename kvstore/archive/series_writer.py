@@ -3,6 +3,7 @@
 Invariant: the newest stored cut stays pinned until the next manifest is known to be stored, and also at exit.
 Invariant: once a manifest may have been stored, its pin and pieces are kept until the store has given an answer.
 Invariant: the pin of a killed attempt is released by the next one, or if it left no piece, has a short TTL.
+Invariant: a cut counts as stored only if the archive was there before and after, and all its pieces are.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.archive import cuts
+from kvstore.archive.audit import Audit, Loss, OnRead
 from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo
@@ -37,7 +39,7 @@ REPLACED = "the cluster was recovered or replaced"
 
 
 class Overtaken(Exception):
-    """Another process has written to the series."""
+    """Another process has written to the series, or has removed the pieces of a cut in progress."""
 
 
 @dataclass(slots=True)
@@ -50,14 +52,18 @@ class Shared:
     blocking: Blocking
     clock: Clock
     progress: Callable[[], AbstractContextManager[Advance]]  # of a base
-    refresh_ms: int  # even an idle keyspace gets a cut this often, so that its old files can be pruned
+    require_present: Callable[[], None]  # blocks; raises unless the archive is still at its location
+    refresh_ms: int = 0  # even an idle keyspace gets a cut this often, so that its old files can be pruned
     grace_ms: int = 0
     latest_ms: int = 0  # of all labels
     unchanged: dict[str, tuple[int, int]] = field(default_factory=dict)  # as in IdleRecord
 
+    def now_ms(self) -> int:
+        return self.cluster.time_ms() or self.clock.wall_ms()
+
     def label(self, *, after: int = 0) -> int:
-        """The wall time, except that it never goes back."""
-        self.latest_ms = max(self.latest_ms, self.clock.wall_ms(), after + 1)
+        """The cluster's time, except that it never goes back."""
+        self.latest_ms = max(self.latest_ms, self.now_ms(), after + 1)
         return self.latest_ms
 
 
@@ -80,30 +86,73 @@ class SeriesWriter:
         self.keyspace = keyspace
         self.head: Cut | None = None  # the newest manifest that can be read
         self.current_at: float | None = None  # the loop time at which the keyspace last equalled `head`
-        self.needs_base = ""  # the reason, if the chain is not to be continued
+        self.wanted = 0  # someone waits for a base with at least this number
+        self.pin_lost = asyncio.Event()  # the head's pin has expired, or another process has stored a later cut
+        self._broken = ""  # why the next base follows a gap, if the chain has ended
+        self._loss: Loss | None = None  # the last one that was found
         self.added_bytes = self.added_pieces = 0  # by this process, since the last base
         self._number = 0  # of the next manifest; 0 until the series has been read
-        self._lost = False  # whether the next base follows a gap
         self._contested = True  # whether another attempt may have been made at the next manifest
         self._head_taken: float | None = None
         self._draft: _Draft | None = None
         self._renew_at: dict[str, float] = {}  # by snapshot token
 
-    async def step(self) -> None:
-        """Store a cut, unless nothing has changed."""
-        if await self._resume():
+    @property
+    def loss(self) -> Loss | None:
+        """What makes the newest cut unrestorable, until a base follows."""
+        return self._loss if self._loss and self.head and self.head.base <= self._loss.last else None
+
+    @property
+    def needs_base(self) -> str:
+        """The reason, if the chain is not to be continued."""
+        if self.loss is not None:
+            return self.loss.reason
+        return self._broken or ("a base was requested" if self.head and self.head.base < self.wanted else "")
+
+    def age(self) -> float | None:
+        """Seconds since the keyspace last equalled its newest restorable cut, or None if not known yet."""
+        if self.loss is not None:
+            return (self._shared.now_ms() - self.loss.intact_ms) / 1_000
+        return None if self.current_at is None else self._loop.time() - self.current_at
+
+    async def check(self, on_read: OnRead | None = None) -> None:
+        """Ask for a base if a file of the newest chain is missing, or with `on_read` damaged. May overlap a step."""
+        shared, head = self._shared, self.head
+        if head is None or head.kind == "end" or self.loss is not None:
             return
+
+        def find() -> Loss | None:
+            series = shared.archive.series(self.keyspace.series)
+            audit = Audit(shared.archive, series, on_read)
+            loss = next(map(audit.loss, audit.chains(head.number, head.number)), None)
+            if loss is None:
+                return None
+            shared.require_present()
+            series = shared.archive.series(series.id)
+            return None if loss.first < max(series.floor, 0, *series.merged) else loss  # a merge has passed it
+
+        # The second search rules out a volume that was unmounted during the first.
+        if await shared.blocking(find) and (loss := await shared.blocking(find)):
+            self._loss = loss
+            if self.loss is not None:
+                logger.error("%s: cuts are lost, so the next one is a base: %s", self.keyspace.name, loss.reason)
+
+    async def step(self) -> bool:
+        """Store a cut, unless nothing has changed. Returns False if it only finished the cut of an earlier step."""
+        if await self._resume():
+            return False
         try:
-            if self._is_continuous() and await self._is_idle():
-                return
+            if self._is_continuous() and self.loss is None and await self._is_idle():
+                return True
             await self._cut()
         except Compacted as error:
             if not self._is_continuous():
                 raise
             await self._require_head()  # a follower that overtook this one has released the pin
             logger.warning("%s: history was lost, which leaves a gap: %s", self.keyspace.name, error.message)
-            self._lost, self.needs_base = True, "history was lost"
+            self._broken = "history was lost"
             await self._cut()
+        return True
 
     async def end(self, reason: str) -> bool:
         """Close the series. Returns False if the keyspace still answers, as after a stale listing."""
@@ -120,7 +169,8 @@ class SeriesWriter:
             else:
                 return False
         time_ms = self._shared.label(after=self._known_ms())
-        self._lost |= reason != DELETED or time_ms - self._known_ms() > self._shared.grace_ms
+        if reason != DELETED or time_ms - self._known_ms() > self._shared.grace_ms:
+            self._broken = reason
         end = self._manifest(kind="end", base=self.head.base, time_ms=time_ms, reason=reason)
         self._draft = _Draft(end, Attempt(self.keyspace.series, self._number, ""))
         await self._publish(self._draft)
@@ -136,23 +186,26 @@ class SeriesWriter:
 
     async def _resume(self) -> bool:
         """Read the series if needed. Returns whether that left a manifest of an earlier step to be published."""
-        if not self._number:
-            await self._load()
+        await self.load()
         if self._draft is None:
             return False
         await self._publish(self._draft)
         return True
 
-    async def _load(self) -> None:
+    async def load(self) -> None:
+        """Read the series, unless that is done."""
+        if self._number:
+            return
         shared = self._shared
         series = await shared.blocking(partial(shared.archive.series, self.keyspace.series))
         head = await shared.blocking(partial(shared.archive.newest, series))
         self.head, self._head_taken, self._renew_at = head, None, {}
-        self._lost, self.needs_base = False, ""
-        if head is not None and head.number != series.last:
-            self._lost, self.needs_base = True, "a manifest is damaged"
+        self._broken = ""
+        last = max(series.last, shared.unchanged.get(series.id, (0, 0))[0])
+        if head is not None and head.number != last:
+            self._broken = f"{cuts.cut_name(series.id, head.number + 1)} is missing or damaged"
         elif head is not None and head.kind == "end":
-            self._lost, self.needs_base = True, "the keyspace is back"
+            self._broken = "the keyspace is back"
         elif head is not None:
             self._renew_at[head.snapshot] = 0.0
             await self._renew(head.snapshot)
@@ -160,8 +213,9 @@ class SeriesWriter:
                 if head.number > series.floor:
                     before = await shared.blocking(partial(shared.archive.cut, series.id, head.number - 1))
                     await self._release(before.snapshot)
+        await self.check()
         shared.latest_ms = max(shared.latest_ms, self._known_ms())
-        self._number, self._contested = series.last + 1, True
+        self._number, self._contested = last + 1, True
 
     async def _require_head(self) -> None:
         series = await self._shared.blocking(partial(self._shared.archive.series, self.keyspace.series))
@@ -170,7 +224,7 @@ class SeriesWriter:
             raise Overtaken
 
     def _is_continuous(self) -> bool:
-        return self.head is not None and not self._lost
+        return self.head is not None and not self._broken
 
     def _known_ms(self) -> int:
         """The last time at which the keyspace is known to have equalled `head`."""
@@ -193,7 +247,9 @@ class SeriesWriter:
 
     async def _cut(self) -> None:
         shared, keyspace = self._shared, self.keyspace
-        parent = None if self.needs_base else self.head
+        await shared.blocking(shared.require_present)
+        reason = self.needs_base
+        parent = None if reason else self.head
         begun, elapsed_ms = self._loop.time(), self._elapsed_ms()
         snapshot = await shared.cluster.take(keyspace.name, NEW_PIN_TTL_MS)
         taken, time_ms = self._loop.time(), shared.label(after=self._known_ms())
@@ -219,7 +275,7 @@ class SeriesWriter:
             elapsed_ms=elapsed_ms,
             read_ms=read_ms,
             pieces=pieces,
-            reason="" if parent else self.needs_base,
+            reason=reason if parent else self.needs_base,
         )
         self._draft = _Draft(cut, attempt, begun, taken)
         await self._publish(self._draft)
@@ -227,7 +283,12 @@ class SeriesWriter:
     def _elapsed_ms(self) -> int:
         if self._head_taken is not None:
             return int((self._loop.time() - self._head_taken) * 1_000)
-        return max(0, self._shared.clock.wall_ms() - self.head.time_ms) if self.head else 0
+        return max(0, self._shared.now_ms() - self.head.time_ms) if self.head else 0
+
+    def _gap_from_ms(self) -> int | None:
+        if self.loss is not None:
+            return min(self.loss.intact_ms, self._known_ms())
+        return self._known_ms() if self._broken else None
 
     def _manifest(self, **fields: Any) -> Cut:
         cut = Cut(
@@ -236,7 +297,7 @@ class SeriesWriter:
             number=self._number,
             previous=self.head.checksum if self.head else "",
             keyspace=self.keyspace,
-            gap_from_ms=self._known_ms() if self._lost else None,
+            gap_from_ms=None if fields["kind"] == "increment" else self._gap_from_ms(),
             **fields,
         )
         assert not cuts.problem_of(cut), cuts.problem_of(cut)
@@ -245,14 +306,7 @@ class SeriesWriter:
     async def _publish(self, draft: _Draft) -> None:
         """After a StoreError the draft stays, and the next step repeats this."""
         shared, cut, series = self._shared, draft.cut, self.keyspace.series
-        try:
-            await shared.blocking(
-                partial(put, shared.archive.store, cuts.cut_name(series, cut.number), cuts.encode(cut))
-            )
-            # Pruning frees old numbers, but it raises the floor first.
-            is_stored = await shared.blocking(partial(shared.archive.floor, series)) <= cut.number
-        except AlreadyExists:
-            is_stored = False
+        is_stored = await shared.blocking(partial(self._store, cut))
         self._draft = None
         if not is_stored:
             self._number = 0
@@ -260,12 +314,15 @@ class SeriesWriter:
             raise Overtaken
         old, self.head, self._number = self.head, cut, cut.number + 1
         self._head_taken, self.current_at = draft.taken, draft.begun
-        shared.unchanged.pop(series, None)
+        shared.unchanged[series] = cut.number, cut.time_ms
+        self.pin_lost.clear()
+        if cut.kind == "end":
+            del shared.unchanged[series]
         if cut.kind == "increment":
             self.added_bytes += cut.size
             self.added_pieces += len(cut.pieces)
         else:
-            self._lost, self.needs_base, self.added_bytes, self.added_pieces = False, "", 0, 0
+            self._broken, self.added_bytes, self.added_pieces = "", 0, 0
         what = cut.reason if cut.kind == "end" else f"keys={cut.records} bytes={cut.file_bytes}"
         logger.info(
             "%s: stored %s %d of %s: %s", self.keyspace.name, cut.kind, cut.number, format_ms(cut.time_ms), what
@@ -274,6 +331,20 @@ class SeriesWriter:
             await self._release(old.snapshot)
         if self._contested and cut.snapshot:
             await self._release_attempts(cut)
+
+    def _store(self, cut: Cut) -> bool:
+        """Blocks. Returns False if the number is taken or pruned, or the pieces are gone."""
+        archive, series = self._shared.archive, cut.keyspace.series
+        self._shared.require_present()
+        stored = archive.store.list(*cuts.piece_range(series, range(cut.number, cut.number + 1))) if cut.pieces else []
+        if not {piece.file for piece in cut.pieces} <= set(stored):
+            return False
+        try:
+            put(archive.store, cuts.cut_name(series, cut.number), cuts.encode(cut))
+        except AlreadyExists:
+            return False
+        self._shared.require_present()
+        return archive.floor(series) <= cut.number  # pruning frees old numbers, but it raises the floor first
 
     async def _release_attempts(self, cut: Cut) -> None:
         """Release the pins of other attempts at this manifest. That is safe only now that none of them can succeed."""
@@ -305,6 +376,8 @@ class SeriesWriter:
             await self._shared.cluster.renew(self.keyspace.name, snapshot, SNAPSHOT_TTL_MS_MAX)
         except Compacted:  # the next read finds the gap
             self._renew_at.pop(snapshot, None)
+            if self.head is not None and snapshot == self.head.snapshot:
+                self.pin_lost.set()
         except KVError as error:
             logger.debug("%s: a pin was not renewed: %s", self.keyspace.name, error.message)
         else:

@@ -3,8 +3,8 @@
 Invariant: if no problem is reported, every manifest is intact and linked to the one before, every cut has a base, each
            increment starts at the revisions where its keys left off, and every piece matches its manifest.
 
-Pieces that no manifest lists are counted, not reported: a follower is writing them, or was killed while it did. For the
-same reason, the loss of a series' newest manifest may go unnoticed.
+Pieces that no manifest lists are counted, not reported: a follower is writing them, or was killed while it did. The
+loss of a series' newest manifest is thus noticed only once an IdleRecord names it.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ class _TooMany(Exception):
 class Verification:
     """Lists the store when it is created, and checks at least those files. `files_done` counts up to `files`."""
 
-    def __init__(self, store: Store, parallel: int = 1) -> None:
+    def __init__(self, store: Store, parallel: int = 1, report: Report | None = None) -> None:
         self._archive = Archive(store)
         self._parallel = parallel
         self._advance: Advance = no_progress
-        self._report = Report()
-        self._unseen: dict[str, None] = dict.fromkeys(store.list())
+        self._report = report or Report()
+        self._unseen: dict[str, None] = dict.fromkeys(one for one in store.list() if not one.startswith(cuts.HISTORIES))
         self._last: dict[str, int] = {}  # by series: the highest number that another file refers to
         self.files = len(self._unseen)
 
@@ -75,7 +75,7 @@ class Verification:
                 self._check_names()
                 for series in sorted(self._last):
                     self._check_series(self._archive.series(series))
-                self._report.unlisted = sum(cuts.PIECE.fullmatch(name) is not None for name in self._unseen)
+                self._report.unlisted += sum(cuts.PIECE.fullmatch(name) is not None for name in self._unseen)
         except _TooMany:
             self._report.problems.append(f"stopped after {PROBLEMS_MAX:,} problems")
         return self._report
@@ -151,7 +151,8 @@ class Verification:
                             raise BackupDamaged(f"{name} is not empty")
             else:
                 self._complain(f"{name!r} is not part of an archive")
-        self._last.pop(CLUSTER, None)
+        if (reached := self._last.pop(CLUSTER, 0)) > self._archive.series(CLUSTER).last:
+            self._complain(f"{cuts.cut_name(CLUSTER, reached)} is missing")
 
     def _refers_to(self, series: str, number: int) -> None:
         self._last[series] = max(number, self._last.get(series, 0))
@@ -217,7 +218,7 @@ class Verification:
 
 def _names_of(series: str, number: int) -> tuple[str, ...]:
     names = cuts.cut_name(series, number), cuts.floor_name(series, number)
-    return names if series == CLUSTER else (*names, cuts.base_name(series, number))
+    return names if series == CLUSTER else (*names, cuts.base_name(series, number), cuts.request_name(series, number))
 
 
 def _revisions_at(cut: Cut, before: Revisions | None) -> Revisions | None:

@@ -11,8 +11,10 @@ from kvstore.archive.merge import write_base
 from kvstore.backup.frames import FORMAT, INCREMENT_FORMAT
 from kvstore.backup.piece_files import write_piece
 from kvstore.backup.store import put
+from kvstore.base.position import Position
 from kvstore.base.shards import keyspace_prefix, keyspace_range
 from kvstore.operations.leases import home_key
+from kvstore.operations.snapshots import SnapshotToken
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record
 from kvstore.storage.records import encode_data
@@ -65,10 +67,11 @@ class HandmadeSeries:
             grants = [one for one in leases if low <= home_key(one.id) < high]
             name = cuts.piece_name(info.series, number, "0" * 16, index)
             written.append(write_piece(self.archive.store, name, header, rows, grants))
+        token = SnapshotToken(bytes(16), bytes.fromhex(info.series), Position([(b"", number)], b"")).encode()
         cut = Cut(
             format=cuts.FORMAT, archive=self.archive.id, kind=kind, number=number, keyspace=info, pieces=tuple(written),
             previous=self.cuts[-1].checksum if self.cuts else "", base=number if kind == "base" else self.cuts[-1].base,
-            **{"time_ms": NOW_MS + number * STEP_MS, "elapsed_ms": STEP_MS, "snapshot": f"s{number}", **fields},
+            **{"time_ms": NOW_MS + number * STEP_MS, "elapsed_ms": STEP_MS, "snapshot": token, **fields},
         )  # fmt: skip
         self.cuts.append(cuts.sealed(cut))
         put(self.archive.store, cuts.cut_name(info.series, number), cuts.encode(self.cuts[-1]))

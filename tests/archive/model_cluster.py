@@ -4,6 +4,7 @@ import asyncio
 import functools
 import itertools
 import random
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from kvstore.archive.follower import Follower, Options
 from kvstore.archive.verify import verify
 from kvstore.backup.frames import FORMAT, INCREMENT_FORMAT
 from kvstore.backup.piece_files import write_piece
-from kvstore.backup.store import MemoryStore, StoreError
+from kvstore.backup.store import EncryptedStore, MemoryStore, StoreError
 from kvstore.base.errors import Compacted, NotFound
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.position import Position
@@ -51,6 +52,8 @@ class Keyspace:
 class ModelCluster:
     def __init__(self):
         self.id = "first"
+        self.restored_from = []
+        self.version = "0.5.0"
         self.keyspaces = {}
         self.settings = {}
         self.survey_error = None
@@ -63,7 +66,8 @@ class ModelCluster:
         self.keyspaces[name] = Keyspace(info)
         return self.keyspaces[name]
 
-    def recover(self):
+    def recover(self, related=True):
+        self.restored_from = [self.id] if related else []
         self.id = "second"
         for keyspace in self.keyspaces.values():
             keyspace.info, keyspace.pins = replace(keyspace.info, cluster=self.id), {}
@@ -81,7 +85,15 @@ class ModelCluster:
     async def survey(self):
         if self.survey_error:
             raise self.survey_error
-        return Survey(self.id, tuple(one.info for name, one in self.keyspaces.items() if name not in self.hidden))
+        return Survey(
+            self.id, tuple(one.info for name, one in self.keyspaces.items() if name not in self.hidden), self.version
+        )
+
+    async def ancestors(self):
+        return self.restored_from
+
+    def time_ms(self):
+        return None
 
     async def configuration(self):
         return dict(self.settings), PolicyDocument()
@@ -161,16 +173,19 @@ def failing(prefix, times=10**9):
 
 
 class World:
-    def __init__(self):
-        self.cluster, self.store = ModelCluster(), FailingStore()
+    def __init__(self, keys=None, *, cluster="first", seed=0):
+        self.cluster, self.store, self.keys = ModelCluster(), FailingStore(), keys
+        self.cluster.id = cluster
+        self.files = EncryptedStore(self.store, keys)
+        self.before_call = lambda: None  # of each blocking call
         self.shop = self.cluster.create("shop")
         self.shop.put(a="1", z="1")
         self.skew_ms = 0
-        self._seeds = itertools.count()
+        self._seeds = itertools.count(seed)
 
     @property
     def archive(self):
-        return Archive(self.store)
+        return Archive(self.files)
 
     def wall_ms(self):
         return NOW_MS + self.skew_ms + round(asyncio.get_running_loop().time() * 1_000)
@@ -178,10 +193,11 @@ class World:
     def follower(self, **options):
         async def blocking(call):
             await asyncio.sleep(0)
+            self.before_call()
             return call()
 
         rng = random.Random(next(self._seeds))
-        return Follower(self.cluster, self.store, Options(**options), clock=self, rng=rng, blocking=blocking)
+        return Follower(self.cluster, self.files, Options(**options), clock=self, rng=rng, blocking=blocking)
 
     async def started(self, **options):
         follower = self.follower(**options)
@@ -211,6 +227,17 @@ class World:
         report = verify(self.archive)
         assert report.problems == []
         return report.unlisted
+
+
+@asynccontextmanager
+async def running(follower):
+    task = asyncio.ensure_future(follower.run())
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
 
 
 def in_virtual_time(test):

@@ -1,10 +1,12 @@
 """`kvctl archive follow`, `list` and `prune`, with the follower as a process and real nodes."""
 
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -110,19 +112,43 @@ def test_following_through_changes_kills_and_a_restore(follow):
     ctl("archive", "verify", "arc")
 
 
-def test_a_replaced_cluster_gets_a_separate_history(follow):
-    with ThreadedCluster(1) as old, ThreadedCluster(1) as new:
+def test_a_replacement_is_refused_until_it_is_restored_or_adopts_the_archive(follow):
+    with ThreadedCluster(1) as old, ThreadedCluster(1) as new, ThreadedCluster(1) as staging:
         old.sync_client().put("k", "old")
-        new.sync_client().put("k", "new")
-        ctl = Kvctl(f"{old.endpoints[0]},{new.endpoints[0]}")
-        follow(ctl.endpoints)
+        ctl, other = Kvctl(new.endpoints[0]), Kvctl(staging.endpoints[0])
+        survivor = follow(f"{old.endpoints[0]},{new.endpoints[0]}")
         eventually(lambda: contents() == {"k": ("old", False)})
         old.kill("n1")
-        eventually(lambda: contents() == {"k": ("new", False)} and listed(ctl)[0]["ended"])
-        before, after = listed(ctl)
-        assert (before["cluster"] != after["cluster"], len(before["gaps"])) == (True, 1)
-        ctl("restore", "arc", "--at", before["ranges"][0]["to"], "--only", "default", "--as", "copy")
-        assert new.sync_client(keyspace="copy").get("k") == b"old"
+        assert survivor.wait(SECONDS_MAX) == 1
+        assert "run kvctl restore first" in Path("follower.log").read_text()
+
+        assert ctl.json("restore", "arc")["records"] == 1
+        assert [row["restored"] for row in archives(new)] == [True]
+        follower = follow(ctl.endpoints, "--interval", "1h", "--retain", "30")
+        eventually(lambda: len(listed(ctl)) == 2)
+        assert [row["restored"] for row in archives(new)] == [False]
+        ctl("put", "k", "cut")
+        at = ctl.json("archive", "cut", "arc")["at"]
+        ctl("put", "k", "last")
+        follower.terminate()
+        assert (follower.wait(SECONDS_MAX), contents()) == (0, {"k": ("last", False)})
+        assert "--retain 30 is ambiguous" in Path("follower.log").read_text()
+        assert [one["retain_seconds"] for one in ctl.json("archive", "list", "arc")["histories"]] == [7 * 86_400]
+
+        assert "belongs to cluster" in other.error("archive", "follow", "arc", exit_code=1)
+        assert [row["keyspaces"][0]["has_cut"] for row in archives(staging)] == [False]
+        follow(other.endpoints, "--adopt")
+        eventually(lambda: len(listed(ctl)) == 3)
+        assert "--history ID" in other.error("restore", "arc", exit_code=1)
+        other("restore", "arc", "--history", "main", "--at", at, "--as", "copy")
+        assert staging.sync_client(keyspace="copy").get("k") == b"cut"
+        assert staging.sync_client(keyspace="copy").put("n", "1") > new.sync_client().put("n", "1")
+        assert other.json("archive", "verify", "arc")["sound"]
+
+
+def archives(cluster):
+    with urllib.request.urlopen(f"{cluster.endpoints[0]}/v1/archives") as response:
+        return json.load(response)
 
 
 def test_a_secured_cluster_through_one_node(follow, tmp_path):
@@ -164,6 +190,7 @@ def test_a_secured_cluster_through_one_node(follow, tmp_path):
     ("arguments", "exit_code", "message"),
     [
         (("list", "none"), 3, "no archive"),
+        (("prune", "none", "--retain", "30"), 2, "ambiguous"),
         (("prune", "none"), 3, "no archive"),
         (("follow", "none", "--timeout", "0.2"), 1, "UNREACHABLE"),
         (("follow", "none", "--interval", "0"), 2, "from 10ms to 1d"),

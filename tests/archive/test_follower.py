@@ -2,17 +2,16 @@
 
 import asyncio
 import itertools
-from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import NoArchive, NotRestorable
-from kvstore.archive.follower import NotAnArchive, Superseded
+from kvstore.archive.ownership import NotAnArchive, Superseded
 from kvstore.backup import fetch
 from kvstore.backup.frames import BackupDamaged
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, Unavailable
-from tests.archive.model_cluster import Killed, World, failing, in_virtual_time
+from tests.archive.model_cluster import Killed, World, failing, in_virtual_time, running
 
 HOUR = 3_600
 
@@ -20,17 +19,6 @@ HOUR = 3_600
 @pytest.fixture
 def world():
     return World()
-
-
-@asynccontextmanager
-async def running(follower):
-    task = asyncio.ensure_future(follower.run())
-    try:
-        yield task
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
 
 
 def kill_at(world, point):
@@ -226,7 +214,7 @@ async def test_a_keyspace_that_is_only_unlisted_does_not_end(world, error):
 
 @pytest.mark.parametrize("restart", [False, True])
 @in_virtual_time
-async def test_another_cluster_starts_a_separate_history(world, restart):
+async def test_a_descendant_continues_after_a_gap(world, restart):
     follower = await world.started()
     old = await world.cut(follower, a="old") - 100
     world.cluster.recover()
@@ -375,7 +363,8 @@ async def test_a_base_with_a_missing_piece_replaces_no_chain(world):
     await follower.maintain()
     await world.cut(follower)
     assert world.kinds() == ["base", "increment", "increment", "base"], "the failed merge asked for a base"
-    assert (world.contents()["a"], len(world.archive.spans())) == ("3", 1)
+    intact, _ = world.archive.spans()
+    assert (world.contents()["a"], intact.last, "is missing" in intact.gap.reason) == ("3", 1, True)
 
 
 @in_virtual_time

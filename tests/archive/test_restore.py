@@ -223,3 +223,29 @@ def test_wrong_arguments(offline, made):
     assert "neither a directory" in offline.error("restore", "unknown://x", exit_code=1)
     for path in ("plain", "missing"):
         assert "no archive" in offline.error("archive", "verify", path, exit_code=3)
+
+
+def test_damage_names_the_newest_intact_time(offline, made):
+    shop = made.keyspace()
+    for number in range(4):
+        shop.add({b"k": b"%d" % number})
+    name = shop.cuts[2].pieces[0].file
+    Path("arc", name).write_bytes(b"damaged")
+    error = json.loads(offline.error("restore", "arc", "-o", "json", exit_code=1))
+    assert (name in error["message"], error["newest_intact"]) == (True, at(2))
+    assert "not checked: the contents" in offline("archive", "list", "arc").stderr
+    for options in (("--check",), ()):
+        (listed,) = json.loads(offline("archive", "list", "arc", *options, "-o", "json", exit_code=1).stdout)[
+            "keyspaces"
+        ]
+        assert (listed["ranges"][0]["to"], name in listed["gaps"][0]["reason"]) == (at(2), True)
+        made.store.delete(name)
+
+
+def test_a_keyspace_without_a_cut_fails_the_restore_of_the_others(made):
+    made.keyspace("a", 1).add({b"k": b"1"})
+    made.set_cluster(NOW_MS + 1, format=cuts.LINEAGE_FORMAT, keyspaces={"0" * 16: "huge"})
+    with ThreadedCluster(1) as empty:
+        result = Kvctl(empty.endpoints[0])("restore", "arc", exit_code=1)
+        assert "restored 1 key" in result.stdout
+        assert "never completed: huge" in result.stderr

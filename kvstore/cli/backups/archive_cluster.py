@@ -14,7 +14,9 @@ from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame
 from kvstore.backup.manifest import KeyspaceSettings
+from kvstore.base.errors import NotFound
 from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.versions import OLDEST
 from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
 from kvstore.cli.rest import Rest
 
@@ -24,6 +26,7 @@ class RestCluster:
 
     def __init__(self, rest: Rest) -> None:
         self._rest = rest
+        self._epoch_ms: float | None = None  # the cluster's time at loop time 0
         self._reader = ShardReader(rest)
 
     async def __aenter__(self) -> Self:
@@ -38,7 +41,8 @@ class RestCluster:
 
     async def survey(self) -> Survey:
         with self._errors():
-            cluster = (await self._rest.get("/v1/routes"))["cluster_id"]
+            routes = self._timed(await self._rest.get("/v1/routes"))
+            cluster = routes["cluster_id"]
             keyspaces = tuple(
                 KeyspaceInfo(
                     cluster=cluster,
@@ -49,7 +53,22 @@ class RestCluster:
                 )
                 for row in await self._rest.get("/v1/keyspaces")
             )
-        return Survey(cluster, keyspaces)
+        return Survey(cluster, keyspaces, str(routes.get("cluster_version", OLDEST)))
+
+    async def ancestors(self) -> list[str]:
+        try:
+            with self._errors():
+                return msgspec.convert((await self._rest.get("/v1/ancestors"))["clusters"], list[str])
+        except NotFound:  # before 0.5
+            return []
+
+    def _timed(self, answer: dict[str, Any]) -> dict[str, Any]:
+        if "time_ms" in answer:
+            self._epoch_ms = int(answer["time_ms"]) - asyncio.get_running_loop().time() * 1_000
+        return answer
+
+    def time_ms(self) -> int | None:
+        return None if self._epoch_ms is None else round(self._epoch_ms + asyncio.get_running_loop().time() * 1_000)
 
     async def configuration(self) -> tuple[dict[str, Any], PolicyDocument]:
         with self._errors():
@@ -60,7 +79,7 @@ class RestCluster:
     async def take(self, keyspace: str, ttl_ms: int) -> str:
         with self._errors():
             answer = await self._rest.change("POST", f"{_path(keyspace)}?ttl={ttl_ms / 1_000:g}&archive=true")
-            return str(answer["snapshot"])
+            return str(self._timed(answer)["snapshot"])
 
     async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
         method, query = ("PUT", f"?ttl={ttl_ms / 1_000:g}") if ttl_ms else ("DELETE", "")
@@ -70,7 +89,7 @@ class RestCluster:
     async def changed(self, keyspace: str, snapshot: str) -> bool:
         with self._errors():
             answer = await self._rest.change("POST", f"{_path(keyspace)}/changed", {"snapshot": snapshot})
-            return answer["changed"] is not False
+            return self._timed(answer)["changed"] is not False
 
     def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
         return self._reader.read(request)

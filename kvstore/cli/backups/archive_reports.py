@@ -8,15 +8,18 @@ from __future__ import annotations
 import asyncio
 import os
 import string
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
+from typing import Any
 from urllib.parse import quote
 
 import click
 
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json
+from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.meta.archives import LOCATION_CHARS_MAX, SECONDS_MAX
+from kvstore.meta.archives import LOCATION_CHARS_MAX, PROBLEM_CHARS_MAX, SECONDS_MAX
 
 FIRST_REPORT_SECONDS = 1.0  # and between attempts until the follower has listed the keyspaces
 REPORT_SECONDS = 10.0
@@ -31,23 +34,39 @@ def location_of(url: str) -> str:
     return text if len(text) <= LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
 
 
+def _report(url: str, interval: float, ages: Mapping[int, float | None], prune_error: str = "") -> dict[str, Any]:
+    cuts = [
+        {"number": number, "age_seconds": None if age is None else round(min(max(0, age), SECONDS_MAX), 3)}
+        for number, age in ages.items()
+    ]
+    report = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX), "keyspaces": cuts}
+    return {**report, "prune_error": ascii(prune_error)[1:-1][:PROBLEM_CHARS_MAX]} if prune_error else report
+
+
+async def register(rest: Rest, url: str, interval: float, only: Container[str]) -> None:
+    """Have the archive monitored before it is opened, because a follower that cannot start backs nothing up."""
+    rows = await rest.get("/v1/keyspaces")
+    if numbers := [row["number"] for row in rows if not only or row["name"] in only]:
+        with suppress(CommandFailed):  # `report_ages` says why
+            await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers)))
+
+
 async def report_ages(
-    target: Target, url: str, interval: float, ages: Callable[[], Mapping[int, float | None]]
+    target: Target,
+    url: str,
+    interval: float,
+    ages: Callable[[], Mapping[int, float | None]],
+    prune_error: Callable[[], str] = str,
 ) -> None:
     """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current."""
-    header = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX)}
     pause, last_failure = FIRST_REPORT_SECONDS, ""
     async with target.rest() as rest:
         while True:
             await asyncio.sleep(pause)
-            cuts = [
-                {"number": number, "age_seconds": None if age is None else round(max(0, age), 3)}
-                for number, age in ages().items()
-            ]
-            if not cuts:
+            if not (found := ages()):
                 continue
             try:
-                await rest.change("POST", "/v1/archives", {**header, "keyspaces": cuts})
+                await rest.change("POST", "/v1/archives", _report(url, interval, found, prune_error()))
             except CommandFailed as failed:
                 if failed.code != last_failure:
                     click.echo(f"warning: the cluster cannot monitor this archive: {failed.message}", err=True)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import click
 
 from kvstore.archive.catalog import Archive, NoArchive
-from kvstore.archive.verify import Verification
+from kvstore.archive.histories import FIRST, histories_in
+from kvstore.archive.verify import Report, Verification
+from kvstore.backup.store import Store
 from kvstore.cli import failure
 from kvstore.cli.backups.backup import SHOWN_MAX
 from kvstore.cli.backups.restore_archive import parallel_for, stop_if_interrupted
-from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import bytes_text, counted, note, print_json
@@ -18,28 +20,21 @@ from kvstore.cli.target import Target, kvctl_command
 
 @click.command("verify", short_help="Check every manifest, link and checksum of an archive.")
 @click.argument("url", metavar="URL")
+@history_option
 @storage_options
 @kvctl_command
-async def verify_command(target: Target, url: str, storage: Storage) -> None:
+async def verify_command(target: Target, url: str, storage: Storage, history: str | None) -> None:
     """Read the whole archive, and check that every cut can be restored.
 
     No cluster is needed, and a follower may be running. Exits with 0 if the archive is valid; otherwise prints the
     problems and exits with 1. A gap is not a problem.
     """
-    store = storage.open(url)
-    verification = Verification(store, parallel_for(url))
-    with Progress("verifying", total_bytes=verification.files) as progress:
-
-        def advance(records: int, _size: int) -> None:
-            stop_if_interrupted()
-            progress.advance(keys=records, position=verification.files_done)
-
-        try:
-            report = verification.run(advance)
-        except NoArchive:
-            raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
+    stores = {history: storage.open_history(url, history)} if history else histories_in(storage.open(url))
+    report = Report()
+    for one, store in (stores or {FIRST: storage.open(url)}).items():
+        _verify(url, store, report, "" if one == FIRST else f"history {one}: ")
     problems = report.problems
-    gaps = None if problems else sum(span.gap is not None for span in Archive(store).spans())
+    gaps = None if problems else sum(span.gap is not None for one in stores.values() for span in Archive(one).spans())
     if target.json:
         print_json(
             {
@@ -70,3 +65,19 @@ async def verify_command(target: Target, url: str, storage: Storage) -> None:
             note(f"it has {counted(gaps, 'gap')}; see kvctl archive list")
         if report.unlisted:
             note(f"not checked: {counted(report.unlisted, 'piece')} that no manifest lists")
+
+
+def _verify(url: str, store: Store, report: Report, label: str) -> None:
+    """Add one history's results to the report."""
+    verification, known = Verification(store, parallel_for(url), report), len(report.problems)
+    with Progress("verifying", total_bytes=verification.files) as progress:
+
+        def advance(records: int, _size: int) -> None:
+            stop_if_interrupted()
+            progress.advance(keys=records, position=verification.files_done)
+
+        try:
+            verification.run(advance)
+        except NoArchive:
+            raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
+    report.problems[known:] = [label + problem for problem in report.problems[known:]]

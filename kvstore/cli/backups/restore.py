@@ -16,16 +16,18 @@ from kvstore.backup.files import holds_backup
 from kvstore.backup.store import StoreError
 from kvstore.base.times import to_ms
 from kvstore.cli import failure
+from kvstore.cli.backups.archive_reports import location_of
 from kvstore.cli.backups.backup import note_policy, open_location, policy_counts
 from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.backups.restore_archive import archive_source, is_archive
 from kvstore.cli.backups.restore_run import RESUME_HINT, RestoreRun
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import Source, backup_source
-from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.etcd_snapshot.reader import valid_metas
 
@@ -46,6 +48,7 @@ from kvstore.etcd_snapshot.reader import valid_metas
     metavar="TIME",
     help='Restore an archive\'s last cut at or before TIME: RFC 3339, or "20m ago". [default: the newest cut]',
 )
+@history_option
 @click.option("--settings", "with_settings", is_flag=True, help="Also restore non-default placement settings.")
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace's data. Repeatable.")
 @click.option("--as", "new_name", metavar="KEYSPACE", help="Restore a single keyspace's data under this name.")
@@ -57,6 +60,7 @@ async def restore(
     target: Target,
     path: str,
     at: datetime | None,
+    history: str | None,
     with_settings: bool,
     only: tuple[str, ...],
     new_name: str | None,
@@ -80,9 +84,11 @@ async def restore(
         store = open_location(path, storage)
         if is_archive(path) and not holds_backup(store):
             time_ms = None if at is None else to_ms(at)
-            source = stack.enter_context(archive_source(path, store, time_ms, selection))
-        elif at is not None:
-            raise click.UsageError(f"--at needs an archive from kvctl archive follow, and there is none at {path}")
+            source = stack.enter_context(
+                archive_source(path, store, storage.open_history(path, history), time_ms, selection)
+            )
+        elif at is not None or history is not None:
+            raise click.UsageError(f"{'--at' if at else '--history'} needs an archive, and there is none at {path}")
         else:
             source = backup_source(path, store, selection, quiet=target.json)
         async with target.rest(seconds=30.0) as rest, rest.session() as session:
@@ -90,7 +96,26 @@ async def restore(
             await run.check()
             with _resumable(source.at, quiet=target.json):
                 skipped = await run.write(with_settings=with_settings)
+            if not only and new_name is None:
+                await _record_ancestors(rest, source, path)
     _print_summary(target, path, source, run.floors, skipped, time.monotonic() - begun)
+    if source.missing:
+        message = f"not restored, because the first base was never completed: {', '.join(source.missing[:20])}"
+        raise CommandFailed("INCOMPLETE", message, hint="all else is restored", fields={"missing": source.missing})
+
+
+async def _record_ancestors(rest: Rest, source: Source, path: str) -> None:
+    """The cluster may now continue the archives of those that it replaces, and warns until a follower does."""
+    clusters = list(dict.fromkeys([source.manifest.cluster, *source.clusters]))
+    try:
+        await rest.change(
+            "POST", "/v1/ancestors", {"clusters": clusters, "archive": location_of(path) if source.at else None}
+        )
+    except CommandFailed as failed:
+        if source.at or failed.code != "NOT_FOUND":  # a node before 0.5
+            note(
+                f"warning: the cluster has not recorded its origin, so `archive follow` needs --adopt: {failed.message}"
+            )
 
 
 def _refuse_etcd_snapshot(path: str) -> None:

@@ -16,12 +16,14 @@ from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.archive.catalog import Chain, NoArchive, NotRestorable
-from kvstore.archive.cuts import ClusterManifest
+from kvstore.archive.cuts import HISTORIES, ClusterManifest
+from kvstore.archive.histories import histories_in
 from kvstore.archive.merge import Merge
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.changes import Row
+from kvstore.backup.encryption import KeyMismatch, NotEncrypted
 from kvstore.backup.files import MANIFEST
-from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PARALLEL, Advance
@@ -34,7 +36,7 @@ from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import KeyspaceSource, Source
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
-from kvstore.cli.render import counted, note
+from kvstore.cli.render import note
 from kvstore.meta.desired_state import FACTOR_PREFIX
 
 
@@ -43,7 +45,7 @@ def is_archive(url: str) -> bool:
     path = Path(url)
     if not path.exists():
         return "://" in url or url.lower().startswith("s3:")
-    return not (path / MANIFEST).exists() and any((path / name).is_dir() for name in ("cuts", "pieces"))
+    return not (path / MANIFEST).exists() and any((path / name).is_dir() for name in ("cuts", "pieces", HISTORIES))
 
 
 def parallel_for(url: str) -> int:
@@ -58,8 +60,10 @@ def stop_if_interrupted() -> None:
 
 
 @contextmanager
-def archive_source(url: str, store: Store, time_ms: int | None, selection: Selection) -> Iterator[Source]:
-    """Raises CommandFailed, BackupDamaged and the store's errors."""
+def archive_source(
+    url: str, location: Store, store: Store, time_ms: int | None, selection: Selection
+) -> Iterator[Source]:
+    """`store` is a history of `location`. Raises CommandFailed, BackupDamaged and the store's errors."""
     archive = ArchiveView(store, parallel_for(url))
     try:
         chains = _resolve(archive, time_ms, selection.only)
@@ -73,22 +77,57 @@ def archive_source(url: str, store: Store, time_ms: int | None, selection: Selec
     manifest = selection.of(_manifest(cluster, chains))
     in_use: list[Merge] = []
     contents = [_Merged(Merge(store, chain, parallel=parallel_for(url)), in_use) for chain in chains]
-    keyspaces, cuts = [], {}
+    keyspaces, cuts, seen = [], {}, _highest_revisions(location, archive)
     for keyspace, chain, merged in zip(manifest.keyspaces, chains, contents, strict=True):
         cut = chain[-1]
         checksum = hashlib.sha256(f"{cut.keyspace.series} {cut.time_ms} {cut.snapshot}".encode()).hexdigest()
-        keyspaces.append(KeyspaceSource(keyspace, merged, replace(manifest, begun_ms=cut.time_ms, checksum=checksum)))
+        origin = replace(manifest, begun_ms=cut.time_ms, checksum=checksum)
+        highest = max(seen.get(name, (0, 0)) for name in (keyspace.name, cut.keyspace.name))
+        keyspaces.append(KeyspaceSource(keyspace, merged, origin, highest))
         cuts[keyspace.name] = {"time": format_ms(cut.time_ms), "number": cut.number, "keyspace": cut.keyspace.name}
     newest_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
     at = format_ms(newest_ms if time_ms is None else time_ms)
     try:
-        totals = _verified(contents, sum(cut.size for chain in chains for cut in chain))
-        yield Source(replace(manifest, pieces=totals), keyspaces, cuts, at)
+        totals = _verified(archive, chains, contents)
+        missing = [] if selection.only else archive.without_cut(time_ms)
+        yield Source(replace(manifest, pieces=totals), keyspaces, cuts, at, (archive.cluster_at().cluster,), missing)
     except ScratchFailed as error:
         raise CommandFailed("DISK", str(error)) from None
     finally:
         for merge in in_use:
             merge.release()
+
+
+def _highest_revisions(location: Store, chosen: ArchiveView) -> dict[str, tuple[int, int]]:
+    """Over all histories: a client of any of their clusters may still hold a fencing token."""
+    found = chosen.highest_revisions()
+    histories = histories_in(location)
+    for history, store in histories.items() if len(histories) > 1 else ():
+        try:
+            for name, seen in ArchiveView(store).highest_revisions().items():
+                found[name] = max(seen, found.get(name, seen))
+        except (BackupDamaged, KeyMismatch, NoArchive) as error:
+            note(
+                f"warning: new revisions may not be above those of history {history}, which is damaged: {str(error)!r}"
+            )
+    return found
+
+
+@contextmanager
+def _naming_intact(archive: ArchiveView, keyspace: str, time_ms: int | None) -> Iterator[None]:
+    """Turn damage to a keyspace's chain into an error that says which earlier time can be restored."""
+    try:
+        yield
+    except (BackupDamaged, NotEncrypted) as error:
+        intact_ms = archive.newest_intact_ms(keyspace, time_ms, lambda _size: stop_if_interrupted())
+        intact = None if intact_ms is None else format_ms(intact_ms)
+        hint = f"is intact up to --at {intact}" if intact else "has no earlier cut that is intact"
+        raise CommandFailed(
+            "DAMAGED",
+            str(error),
+            hint=f"keyspace {keyspace} {hint}; --only restores others; kvctl archive list --check shows all losses",
+            fields={"keyspace": keyspace, "newest_intact": intact},
+        ) from None
 
 
 def _resolve(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -> list[Chain]:
@@ -107,7 +146,8 @@ def _resolve(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -
     chains, subject = [], None
     try:
         for subject in sorted(set(only)) or archive.keyspaces(time_ms):
-            chains.append(archive.resolve(subject, time_ms))
+            with _naming_intact(archive, subject, time_ms):
+                chains.append(archive.resolve(subject, time_ms))
         if not chains:
             raise NotRestorable("the archive has no cut of an existing keyspace")
     except NotRestorable as error:
@@ -120,8 +160,6 @@ def _resolve(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -
         raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
     for problem in damage:
         note(f"warning: another keyspace is damaged: {problem!r}")
-    if archive.unfinished and not only:
-        note(f"warning: not restored: {counted(archive.unfinished, 'keyspace')} whose first base is incomplete")
     return chains
 
 
@@ -198,10 +236,10 @@ class _Merged:
         )
 
 
-def _verified(contents: list[_Merged], total_bytes: int) -> tuple[PieceInfo, ...]:
+def _verified(archive: ArchiveView, chains: list[Chain], contents: list[_Merged]) -> tuple[PieceInfo, ...]:
     """The first keyspace is verified last, so that it is still loaded when it is written."""
-    position = 0
-    with Progress("verifying", total_bytes=total_bytes) as progress:
+    position, totals = 0, []
+    with Progress("verifying", total_bytes=sum(cut.size for chain in chains for cut in chain)) as progress:
 
         def advance(records: int, size: int) -> None:
             nonlocal position
@@ -209,4 +247,7 @@ def _verified(contents: list[_Merged], total_bytes: int) -> tuple[PieceInfo, ...
             position += size
             progress.advance(keys=records, position=position)
 
-        return tuple(one.verified(advance) for one in reversed(contents))[::-1]
+        for chain, merged in zip(reversed(chains), reversed(contents), strict=True):
+            with _naming_intact(archive, chain[-1].keyspace.name, chain[-1].time_ms):
+                totals.append(merged.verified(advance))
+    return tuple(reversed(totals))

@@ -5,7 +5,7 @@ Invariant: a source is returned only after everything that it will supply has be
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -43,6 +43,8 @@ class Source:
     keyspaces: list[KeyspaceSource]
     cuts: dict[str, dict[str, object]] = field(default_factory=dict)  # by keyspace; only of an archive
     at: str = ""  # likewise: the --at that selects the same cuts again
+    clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
+    missing: Sequence[str] = ()  # likewise: the keyspaces that existed, but have no cut
 
 
 @dataclass(frozen=True, slots=True)

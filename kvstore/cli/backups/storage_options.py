@@ -9,9 +9,12 @@ from typing import Any
 
 import click
 
+from kvstore.archive.histories import histories_in
 from kvstore.backup.encryption import InvalidKeyFile, Keys
 from kvstore.backup.location import open_store
 from kvstore.backup.store import Backend, EncryptedStore, Store
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
 
 
 def _load_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> Keys | None:
@@ -43,6 +46,27 @@ class Storage:
     def open(self, url: str) -> Store:
         """`kvctl_command` reports the StoreError, KeyMismatch or BackupDamaged of any later call."""
         return EncryptedStore(self.backend(url), self.keys)
+
+    def open_history(self, url: str, history: str | None) -> Store:
+        """One history of an archive. Blocks. Raises CommandFailed unless `history` names it, or it is the only one."""
+        store = self.open(url)
+        found = histories_in(store)
+        if history is None and len(found) <= 1:
+            return next(iter(found.values()), store)
+        if history in found:
+            return found[history]
+        ids = list(found)
+        if history is not None:
+            message, hint = f"{url} has no history {history!r}", f"it has {', '.join(ids) or 'none'}"
+            raise CommandFailed("NOT_FOUND", message, hint=hint, exit_code=failure.NOT_FOUND, fields={"histories": ids})
+        message = f"{url} holds the histories of several clusters: {', '.join(ids)}"
+        hint = "choose one with --history ID; kvctl archive list shows their clusters and times"
+        raise CommandFailed("REFUSED", message, hint=hint, fields={"histories": ids})
+
+
+history_option = click.option(
+    "--history", metavar="ID", help="The history to use, if several clusters were archived there with --adopt."
+)
 
 
 def storage_options(command: Callable[..., None]) -> Callable[..., None]:

@@ -1,0 +1,35 @@
+"""The histories at one location. The first is at its root, and each later one in `histories/ID/`.
+
+Invariant: a history is a whole archive in its own folder, so it can neither hide nor prune another.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from kvstore.archive.cuts import CLUSTER, HISTORIES
+from kvstore.backup.store import Store, SubStore
+
+FIRST = "main"
+ID_CHARS = 12
+
+
+def histories_in(store: Store) -> dict[str, Store]:
+    """By id, without those that have no file. Blocks."""
+    found = {FIRST: store} | {one: history_at(store, one) for one in store.folders(HISTORIES)}
+    return {one: files for one, files in found.items() if has_files(files)}
+
+
+def history_at(store: Store, history: str) -> Store:
+    return SubStore(store, f"{HISTORIES}{history}/")
+
+
+def adopted_id(cluster: str) -> str:
+    """Two followers of one cluster that adopt a location at once thus choose the same history."""
+    return cluster[:ID_CHARS]
+
+
+def has_files(store: Store) -> bool:
+    """Whether any manifest or piece of an archive is there. A directory may keep folders that are empty."""
+    folders = (f"{top}{series}/" for top in ("cuts/", "pieces/") for series in store.folders(top))
+    return any(map(store.list, chain([f"cuts/{CLUSTER}/"], folders)))

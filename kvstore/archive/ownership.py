@@ -1,0 +1,185 @@
+"""Decides which history of a location a cluster may write to, and keeps that history's ClusterManifest.
+
+A history belongs to one cluster and to its descendants by recovery or restore. Among their followers, the one that
+started last owns it. It says so in a ClusterManifest, and an earlier one stops on seeing it. Until then both may write,
+which is safe: every manifest is created only if absent.
+
+Invariant: nothing is written for a cluster that is not related to the history.
+Invariant: a descendant does not displace a cluster that is still being archived. It may be a copy for testing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from kvstore.archive import cuts
+from kvstore.archive.catalog import Archive, NoArchive
+from kvstore.archive.cluster import Cluster, Survey
+from kvstore.archive.cuts import CLUSTER, ClusterManifest
+from kvstore.archive.histories import adopted_id, has_files, histories_in, history_at
+from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.fetch import Blocking
+from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Store, StoreError, put
+from kvstore.base.ids import family_of
+
+logger = logging.getLogger(__name__)
+
+SILENCE_INTERVALS = 2  # without a write for this long, a history's follower is taken to have stopped
+SILENCE_MARGIN_MS = 2_000
+SILENCE_MS_MAX = 120_000
+EARLIER_MAX = 64
+GONE = "the archive is gone: mount its volume again, or restart the follower to begin a new archive"
+
+
+class Superseded(Exception):
+    """A later follower owns the history."""
+
+
+class Refused(Exception):
+    """This follower must not write to the location."""
+
+
+class NotAnArchive(Refused):
+    """The location holds other files."""
+
+
+class ForeignArchive(Refused):
+    """The archive belongs to another cluster."""
+
+
+async def choose_history(
+    cluster: Cluster, survey: Survey, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool
+) -> Store:
+    """The history to continue, or an empty one. Raises Refused."""
+    histories = await blocking(partial(_newest_manifests, store))
+    if not histories:
+        if others := await blocking(store.list):
+            if await blocking(partial(has_files, store)):  # another follower has just begun
+                return await choose_history(cluster, survey, store, blocking, now_ms=now_ms, adopt=adopt)
+            raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
+        return store
+    for newest, archive in histories:
+        if newest.cluster == survey.cluster:
+            return archive.store
+    ancestors = await cluster.ancestors()
+    problem = f"it belongs to cluster {histories[0][0].cluster}, and this is cluster {survey.cluster}"
+    for newest, archive in histories:
+        if is_related(newest, survey.cluster, ancestors):
+            if not await _is_followed(archive, newest, blocking, now_ms):
+                return archive.store
+            problem = f"cluster {newest.cluster} is still being archived there, and this is cluster {survey.cluster}"
+    if not adopt:
+        raise ForeignArchive(problem)
+    logger.warning("%s, which starts the separate history %s", problem, adopted_id(survey.cluster))
+    return history_at(store, adopted_id(survey.cluster))
+
+
+def is_related(newest: ClusterManifest, cluster: str, ancestors: list[str]) -> bool:
+    return not set(map(family_of, newest.clusters)).isdisjoint(map(family_of, [cluster, *ancestors]))
+
+
+def _newest_manifests(store: Store) -> list[tuple[ClusterManifest, Archive]]:
+    """Of each history, the latest first."""
+    archives = map(Archive, histories_in(store).values())
+    try:
+        return sorted(((one.intact_cluster(), one) for one in archives), key=lambda pair: -pair[0].time_ms)
+    except NoArchive:
+        raise NotAnArchive("the location is not empty, and holds no manifest of an archive") from None
+
+
+async def _is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
+    archive.id = newest.archive
+    before_ms = await blocking(archive.latest_ms)
+    silence_ms = min(SILENCE_MS_MAX, SILENCE_INTERVALS * newest.interval_ms + SILENCE_MARGIN_MS)
+    if (wait_ms := min(silence_ms, before_ms + silence_ms - now_ms)) <= 0:
+        return False
+    logger.info("waiting %.0f s to see whether cluster %s is still being archived", wait_ms / 1_000, newest.cluster)
+    await asyncio.sleep(wait_ms / 1_000)
+    return await blocking(archive.latest_ms) > before_ms
+
+
+class Claim:
+    """A follower's hold on a history. A guest writes cuts beside the follower, and leaves it the owner.
+
+    Methods block, and raise the store's errors.
+    """
+
+    def __init__(self, archive: Archive, rng: random.Random, *, guest: bool) -> None:
+        self._archive = archive
+        self._rng = rng
+        self._id = rng.randbytes(8).hex()
+        self.guest = guest
+        self.manifest: ClusterManifest | None = None  # the newest
+
+    def read(self) -> ClusterManifest | None:
+        """The newest manifest before this follower has written one, or None in an empty history."""
+        if not has_files(self._archive.store):
+            return None
+        self.manifest = self._archive.intact_cluster()
+        self._archive.id = self.manifest.archive
+        return self.manifest
+
+    def append(self, time_ms: int, fields: dict[str, Any]) -> ClusterManifest:
+        """Raises AlreadyExists."""
+        newest, archive = self.manifest, self._archive
+        if newest is not None and fields["format"] >= cuts.LINEAGE_FORMAT:
+            earlier = [one for one in newest.clusters if one != fields["cluster"]]
+            fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
+        stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
+        manifest = cuts.sealed(
+            ClusterManifest(
+                archive=newest.archive if newest else self._rng.randbytes(16).hex(),
+                time_ms=time_ms,
+                number=self._next_number(),
+                previous=newest.checksum if newest else "",
+                follower=newest.follower if newest and stays else self._id,
+                **fields,
+            )
+        )
+        put(archive.store, cuts.cut_name(CLUSTER, manifest.number), cuts.encode(manifest))
+        archive.id, self.manifest = manifest.archive, manifest
+        return manifest
+
+    def _next_number(self) -> int:
+        """Skips damaged manifests only. An intact one is a rival's, which the next write must collide with."""
+        number = self.manifest.number + 1 if self.manifest else 1
+        numbers = range(number, self._archive.series(CLUSTER).last + 1)
+        for number in numbers:
+            with suppress(BackupDamaged):
+                return self._archive.cluster_manifest(number).number
+        return max(numbers.start, numbers.stop)
+
+    def require(self) -> ClusterManifest:
+        """The newest manifest, which is written again if it was lost. Raises Superseded or Refused."""
+        own, store = self.manifest, self._archive.store
+        assert own is not None
+        newest = self._archive.newest_cluster()
+        if newest is None and not self._archive.heads():  # pieces alone may have gone to a mount point
+            raise StoreError(GONE)
+        if newest is None or (newest.archive == own.archive and newest.number < own.number):
+            name, newest = cuts.cut_name(CLUSTER, own.number), own
+            logger.error("%s is missing or damaged, and is written again", name)
+            store.delete(name)
+            put(store, name, cuts.encode(own))
+        if newest.archive != own.archive:
+            raise Refused("another archive has replaced the one that this follower wrote to")
+        if newest.follower != self._id and not (self.guest and newest.cluster == own.cluster):
+            raise Superseded("another follower has taken over the archive")
+        self.manifest = newest
+        return newest
+
+    def require_present(self) -> None:
+        """Cheaper than `require`. While a volume is unmounted, its mount point takes writes that are then lost."""
+        own = self.manifest
+        assert own is not None
+        with suppress(FileNotFoundError, BackupDamaged, KeyMismatch):
+            first = next(iter(self._archive.store.read(cuts.cut_name(CLUSTER, own.number))), b"")
+            if own.checksum.encode() in first:
+                return
+        self.require()

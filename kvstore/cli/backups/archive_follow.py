@@ -1,0 +1,253 @@
+"""`kvctl archive follow` and `kvctl archive cut`: the commands that write cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+import click
+
+from kvstore.archive.follower import Follower, Options
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, Refused, Superseded
+from kvstore.backup.fetch import Advance
+from kvstore.base.clock import SystemClock
+from kvstore.base.errors import Forbidden, KVError, NotFound
+from kvstore.base.limits import MIB
+from kvstore.base.tasks import Tasks
+from kvstore.base.times import format_ms
+from kvstore.cli import failure
+from kvstore.cli.backups.archive_cluster import RestCluster
+from kvstore.cli.backups.archive_prune import Retention, parse_retention
+from kvstore.cli.backups.archive_reports import register, report_ages
+from kvstore.cli.backups.backup import RATE_MIB
+from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
+from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.durations import parse_ttl
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import Progress
+from kvstore.cli.render import counted, print_json, visible
+from kvstore.cli.target import NumberRange, Target, kvctl_command
+from kvstore.cli.threads import in_daemon_thread
+
+INTERVAL_SECONDS_MIN = 0.01
+INTERVAL_SECONDS_MAX = 86_400.0
+LAST_CUT_SECONDS = 20.0  # service managers allow 30 s before they kill
+STOP_SECONDS = 5.0  # for releasing pins and discarding uploads; being killed is safe too
+_REFUSAL_HINTS = {
+    NotAnArchive: "choose an empty directory or prefix",
+    ForeignArchive: "if this cluster replaces that one, run kvctl restore first; otherwise choose another location, "
+    "or start a separate history with kvctl archive follow --adopt",
+}
+
+logger = logging.getLogger("kvstore.archive")
+
+
+def _interval(text: str) -> float:
+    if not INTERVAL_SECONDS_MIN <= (seconds := parse_ttl(text) if text.strip("0.") else 0) <= INTERVAL_SECONDS_MAX:
+        raise ValueError("the interval must be from 10ms to 1d")
+    return seconds
+
+
+_rate_option = click.option(
+    "--rate",
+    type=NumberRange(min=0.1),
+    default=RATE_MIB,
+    metavar="MIB",
+    help=f"Maximum total read rate in MiB/s. [{RATE_MIB:g}]",
+)
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl archive follow s3://backups/kvstore --retain 30d")
+@click.argument("url")
+@click.option("--interval", type=_interval, default="30", metavar="SECONDS", help="Time between cuts. [30]")
+@click.option(
+    "--retain",
+    type=parse_retention,
+    metavar="DURATION",
+    help="How far back to keep cuts. It is stored in the archive. [default: the archive's, or 7d]",
+)
+@click.option("--only", multiple=True, metavar="KEYSPACE", help="Archive only this keyspace's data. Repeatable.")
+@click.option("--adopt", is_flag=True, help="If the archive is another cluster's, start a separate history in it.")
+@_rate_option
+@storage_options
+@kvctl_command
+async def follow(
+    target: Target,
+    storage: Storage,
+    url: str,
+    interval: float,
+    retain: Retention | None,
+    only: tuple[str, ...],
+    adopt: bool,
+    rate: float,
+) -> None:
+    """Archive every keyspace to URL until stopped, and then take a last cut.
+
+    URL is a directory or s3://BUCKET/PREFIX. It is either empty, or an archive of this cluster or of one that it was
+    recovered or restored from, which is then continued. A follower that was running on it stops. This needs the admin
+    role; with --only, a read grant on the whole keyspace is enough.
+    """
+    if retain is not None and not retain.seconds:
+        raise click.BadParameter("the retention must be at least 1s", param_hint="--retain")
+    warn_of_ignored_keyspace(target, only)
+    ambiguity = retain.ambiguity if retain else ""
+    options = Options(
+        interval=interval,
+        retain=None if retain is None or ambiguity else retain.seconds,
+        only=tuple(dict.fromkeys(only)),
+        adopt=adopt,
+        prunes=not ambiguity,
+        bytes_per_second=rate * MIB,
+    )
+    stop = asyncio.Event()
+    with suppress(NotImplementedError, RuntimeError, ValueError):  # Windows, or not the main thread
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    with _log_lines():
+        if ambiguity:
+            logger.warning("nothing will be pruned: %s", ambiguity)
+        async with _follower(target, url, options, storage, monitored=True) as follower:
+            await _until(stop, _follow(follower, target, url, interval))
+            stop.clear()
+            await _last_cut(follower, stop)
+        logger.info("stopped")
+
+
+async def _follow(follower: Follower, target: Target, url: str, interval: float) -> None:
+    await follower.start()
+    logger.info("following every %g s into %s", interval, url)
+    tasks = Tasks()
+    try:
+        tasks.spawn(report_ages(target, url, interval, follower.ages, follower.prune_error))
+        await follower.run()
+    finally:
+        await tasks.close()
+
+
+async def _last_cut(follower: Follower, stop: asyncio.Event) -> None:
+    """Raises CommandFailed unless the archive then holds every write that was acknowledged before the stop."""
+    if follower.is_started:
+        logger.info("taking a last cut; a second signal skips it")
+        if await _until(stop, follower.catch_up(), LAST_CUT_SECONDS):
+            return
+    hint = "the latest writes are not in the archive; kvctl archive cut stores them"
+    raise CommandFailed("INCOMPLETE", "stopped without a last cut", hint=hint)
+
+
+async def _until(stop: asyncio.Event, work: Coroutine[Any, Any, None], seconds: float | None = None) -> bool:
+    """Whether `work` ended before it was stopped or timed out. Raises its error."""
+    working, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+    try:
+        await asyncio.wait([working, stopped], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if working.done():
+            working.result()
+        return working.done()
+    finally:
+        working.cancel()
+        stopped.cancel()
+        await asyncio.wait([working, stopped], timeout=STOP_SECONDS)
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl archive cut s3://backups/kvstore && ./migrate")
+@click.argument("url")
+@click.option("--base", is_flag=True, help="Read every key again, so that the cuts depend on no earlier file.")
+@_rate_option
+@storage_options
+@kvctl_command
+async def cut(target: Target, storage: Storage, url: str, base: bool, rate: float) -> None:
+    """Store a cut now, and return once every write acknowledged before this command can be restored.
+
+    A follower may be running, and keeps running. The files of each keyspace's newest chain are read back, and a chain
+    that is damaged is replaced by a base. The archive's keyspaces and retention stay as they are.
+    """
+    with _log_lines(logging.WARNING):
+        async with _follower(target, url, Options(bytes_per_second=rate * MIB), storage, monitored=False) as follower:
+            heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
+            at = format_ms(follower.latest_ms)
+    if target.json:
+        cuts = {head.keyspace.name: {"time": format_ms(head.time_ms), "number": head.number} for head in heads}
+        print_json({"url": url, "at": at, "cuts": cuts})
+    else:
+        click.echo(f"{counted(len(heads), 'keyspace')} can be restored with --at {at}")
+
+
+@asynccontextmanager
+async def _follower(
+    target: Target, url: str, options: Options, storage: Storage, *, monitored: bool
+) -> AsyncIterator[Follower]:
+    """Turns the follower's errors into CommandFailed."""
+    async with target.rest(seconds=30.0) as rest, RestCluster(rest) as cluster:
+        try:
+            if monitored:
+                await register(rest, url, options.interval, options.only)
+            yield Follower(
+                cluster,
+                storage.open(url),
+                options,
+                clock=SystemClock(),
+                rng=random.SystemRandom(),
+                blocking=in_daemon_thread,
+                progress=_BaseProgress().shown,
+                on_read=lambda size: time.sleep(size / options.bytes_per_second if monitored else 0),
+            )
+        except Superseded as error:
+            hint = "run one follower per archive; the one that started last continues"
+            raise CommandFailed("CONFLICT", f"{url}: {error}", hint=hint, exit_code=failure.CONFLICT) from None
+        except Refused as error:
+            raise CommandFailed("REFUSED", f"{url}: {error}", hint=_REFUSAL_HINTS.get(type(error), "")) from None
+        except KVError as error:
+            failed = error.__cause__ if isinstance(error.__cause__, CommandFailed) else failure.from_error(error)
+            if isinstance(error, Forbidden):
+                failed.hint = "archiving all keyspaces needs the admin role; with a read grant, use --only KEYSPACE"
+            elif isinstance(error, NotFound):
+                failed.hint = "kvctl keyspaces lists those that you may see"
+            raise failed from None
+
+
+class _BaseProgress:
+    """One bar for all the bases that are being read."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._bar: Progress | None = None
+        self._users = 0
+
+    @contextmanager
+    def shown(self) -> Iterator[Advance]:
+        bar = self._bar = self._bar or self._stack.enter_context(Progress("reading bases"))
+        self._users += 1
+        try:
+            yield lambda keys, _size: bar.advance(keys=keys, position=0)
+        finally:
+            self._users -= 1
+            if not self._users:
+                self._bar = None
+                self._stack.close()
+
+
+class _LogLines(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
+        text = visible(record.getMessage())
+        with suppress(OSError):  # a lost terminal or a full log must not stop the archive
+            # Unlike click.echo, print goes through a progress bar, which then moves below the line.
+            print(f"{format_ms(int(record.created * 1_000))} {level}{text}", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def _log_lines(lowest: int = logging.INFO) -> Iterator[None]:
+    handler, level = _LogLines(), logger.level
+    logger.addHandler(handler)
+    logger.setLevel(lowest)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)

@@ -1,0 +1,78 @@
+"""`kvctl archive prune`, and the --retain option that it shares with `follow`."""
+
+from __future__ import annotations
+
+import time
+from typing import NamedTuple
+
+import click
+
+from kvstore.archive import retention
+from kvstore.archive.catalog import Archive, NoArchive
+from kvstore.base.times import format_ms
+from kvstore.cli import failure
+from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
+from kvstore.cli.durations import parse_seconds
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import counted, print_json, visible
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.threads import in_daemon_thread
+
+UNITLESS_SECONDS_MIN = 3_600  # other tools read a small number as days, or as a number of backups
+
+
+class Retention(NamedTuple):
+    seconds: int
+    ambiguity: str = ""  # if set, nothing may be deleted
+
+
+def parse_retention(text: str) -> Retention:
+    seconds = parse_seconds(text)
+    if 0 < seconds < UNITLESS_SECONDS_MIN and not text[-1].isalpha():
+        return Retention(seconds, f"--retain {text} is ambiguous; write {text}d for days or {text}s for seconds")
+    return Retention(seconds)
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl archive prune /backups/archive --retain 2d --dry-run")
+@click.argument("url")
+@click.option(
+    "--retain", type=parse_retention, metavar="DURATION", help="How far back to keep cuts. [default: the archive's]"
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be deleted.")
+@history_option
+@storage_options
+@kvctl_command
+async def prune(
+    target: Target, storage: Storage, url: str, retain: Retention | None, dry_run: bool, history: str | None
+) -> None:
+    """Delete the chains that the retention no longer needs, and the files of failed uploads.
+
+    A follower does this by itself, and may be running. The retention counts back from the follower's last write. The
+    newest chain of a keyspace is kept, unless the keyspace was deleted before the retention period.
+    """
+    if retain is not None and retain.ambiguity:
+        raise click.UsageError(f"nothing was pruned: {retain.ambiguity}")
+
+    def work() -> retention.Pruned:
+        archive = Archive(storage.open_history(url, history))
+        retain_ms = archive.cluster_at().retain_ms if retain is None else retain.seconds * 1_000
+        # Neither clock alone can expire a cut early: not this machine's, and not the one that labelled the cuts.
+        now_ms = min(time.time_ns() // 1_000_000, archive.latest_ms())
+        return retention.prune(archive, now_ms - retain_ms, dry_run=dry_run)
+
+    try:
+        pruned = await in_daemon_thread(work)
+    except NoArchive as error:
+        raise CommandFailed("NOT_FOUND", f"{url}: {error}", exit_code=failure.NOT_FOUND) from None
+    kept = {name: format_ms(time_ms) for name, time_ms in sorted(pruned.kept_from.items())}
+    if target.json:
+        counts = {"cuts": pruned.cuts, "files": pruned.files, "orphans": pruned.orphans}
+        print_json({**counts, "dry_run": dry_run, "kept_from": kept})
+    else:
+        cuts, files = counted(pruned.cuts, "cut"), counted(pruned.files, "file")
+        click.echo(f"would prune {cuts} and delete {files}" if dry_run else f"pruned {cuts}: deleted {files}")
+        for name, oldest in kept.items():
+            click.echo(f"keyspace {visible(name)}: the oldest cut {'would be' if dry_run else 'is now'} {oldest}")
+    if pruned.problems:
+        message = f"some keyspaces were not pruned: {'; '.join(pruned.problems[:3])}"
+        raise CommandFailed("DAMAGED", message, hint="kvctl archive verify shows all damage")

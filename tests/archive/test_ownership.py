@@ -1,0 +1,203 @@
+"""Which cluster may write to an archive, and cuts on request, against model clusters in virtual time."""
+
+import asyncio
+import random
+
+import pytest
+
+from kvstore.archive import cuts, retention
+from kvstore.archive.catalog import Archive
+from kvstore.archive.histories import histories_in
+from kvstore.archive.ownership import ForeignArchive
+from kvstore.archive.view import ArchiveView
+from kvstore.base.errors import Unavailable
+from kvstore.base.ids import random_id, recovered_id
+from tests.archive.model_cluster import World, failing, in_virtual_time, running
+
+DAY = 86_400
+
+
+@pytest.fixture
+def world():
+    return World()
+
+
+def beside(world, cluster, *, restored_from=()):
+    """Another cluster that is given the same location."""
+    other = World(cluster=cluster, seed=100)
+    other.store = other.files = world.store
+    other.cluster.takes = 1_000  # pins are numbered
+    other.cluster.restored_from = list(restored_from)
+    other.shop.put(a=cluster)
+    return other
+
+
+@in_virtual_time
+async def test_another_cluster_is_refused_and_changes_nothing(world):
+    await world.started()
+    files = dict(world.store.files)
+    await asyncio.sleep(DAY)
+    for attempt in (beside(world, "staging").follower().run, beside(world, "staging").follower().cut):
+        with pytest.raises(ForeignArchive, match="belongs to cluster first"):
+            await attempt()
+    assert world.store.files == files
+
+
+@in_virtual_time
+async def test_a_follower_does_not_archive_the_empty_replacement_of_its_cluster(world):
+    task = asyncio.ensure_future(world.follower().run())
+    await asyncio.sleep(40)
+    world.cluster.keyspaces.clear()
+    world.cluster.recover(related=False)
+    world.cluster.create("shop")
+    with pytest.raises(ForeignArchive):
+        await task
+    assert (world.kinds(), world.contents()) == (["base"], {"a": "1", "z": "1"})
+
+
+@in_virtual_time
+async def test_an_adopted_history_neither_hides_nor_prunes_nor_stops_the_first(world):
+    staging = beside(world, "staging")
+    async with running(world.follower(retain=DAY)) as first:
+        await asyncio.sleep(100)
+        early = world.wall_ms()
+        for options in ({"adopt": True}, {}):  # the flag is needed only once
+            async with running(staging.follower(retain=60, **options)) as second:
+                for number in range(20):
+                    world.shop.put(a=str(number))
+                    staging.shop.put(z=str(number))
+                    await asyncio.sleep(31)
+                assert (first.done(), second.done()) == (False, False)
+    histories = histories_in(world.store)
+    assert list(histories) == ["main", "staging"]
+    assert (world.contents(early)["a"], world.contents()["a"], world.check()) == ("1", "19", 0)
+    staging.files = histories["staging"]
+    assert (staging.contents(), staging.check()) == ({"a": "staging", "z": "19"}, 0)
+    assert staging.archive.series(staging.shop.info.series).floor > 1
+
+
+@in_virtual_time
+async def test_a_restored_copy_continues_the_archive_only_once_the_original_has_stopped(world):
+    copy = beside(world, "copy", restored_from=["first"])
+    async with running(world.follower()) as original:
+        await asyncio.sleep(100)
+        with pytest.raises(ForeignArchive, match="still being archived"):
+            await copy.started()
+        assert not original.done()
+    await copy.started()
+    assert (world.contents()["a"], world.archive.cluster_at().clusters) == ("copy", ("first", "copy"))
+    await beside(world, "sibling", restored_from=["first"]).started()
+    assert (world.contents()["a"], list(histories_in(world.store))) == ("sibling", ["main"])
+
+
+@in_virtual_time
+async def test_a_cluster_that_was_recovered_twice_continues_the_archive():
+    rng = random.Random(1)
+    world = World(cluster=random_id(rng))
+    await world.started()
+    later = recovered_id(recovered_id(world.cluster.id, rng), rng)
+    await beside(world, later).started()
+    assert (world.contents()["a"], later[:8] != world.cluster.id[:8]) == (later, True)
+
+
+@in_virtual_time
+async def test_an_older_archive_belongs_to_its_newest_cluster_and_keeps_the_last_chain_of_others(world):
+    world.cluster.version = "0.4.0"
+    await world.started()
+    second = beside(world, "second", restored_from=["first"])
+    second.cluster.version = "0.4.0"
+    await second.started()
+    assert world.archive.cluster_at().format == cuts.FORMAT, "a follower of that release may have to continue it"
+    second.cluster.version = "0.5.0"
+    await second.cut(await second.started(), a="2")
+    with pytest.raises(ForeignArchive, match="belongs to cluster second"):
+        await world.started()
+    retention.prune(world.archive, world.wall_ms())
+    assert [span.keyspace.cluster for span in world.archive.spans()] == ["first", "second"]
+
+
+@in_virtual_time
+async def test_retention_is_kept_unless_it_is_given(world):
+    found = []
+    for options in ({}, {"retain": 30 * DAY}, {}, {"retain": DAY}):
+        await world.started(**options)
+        found.append(world.archive.cluster_at().retain_ms // 1_000 // DAY)
+    assert found == [7, 30, 30, 1]
+
+
+@in_virtual_time
+async def test_a_dry_run_counts_what_pruning_deletes_and_a_failure_is_reported(world):
+    follower = await world.started(increments_max=1, retain=1)
+    await world.cut(follower, a="2")
+    await asyncio.sleep(5)
+    world.store.before = failing("pruned/")
+    await follower.maintain()
+    assert follower.prune_error() == "the bucket is down"
+    world.store.before = failing("none")
+    files = dict(world.store.files)
+    planned = retention.prune(world.archive, world.wall_ms(), dry_run=True)
+    assert world.store.files == files
+    await follower.maintain()
+    assert (planned.cuts, planned.files) == (1, len(files.keys() - world.store.files.keys()))
+    assert (planned.kept_from, follower.prune_error()) == ({"shop": world.archive.spans()[0].from_ms}, "")
+
+
+@in_virtual_time
+async def test_cuts_take_their_time_from_the_cluster(world):
+    start_ms = world.wall_ms()
+    world.cluster.time_ms = lambda: world.wall_ms() - world.skew_ms
+    world.skew_ms = 30 * DAY * 1_000
+    follower = await world.started(increments_max=1)
+    await world.cut(follower, a="2")
+    await follower.maintain()
+    (span,) = world.archive.spans()
+    assert (span.first, span.to_ms - start_ms) == (1, 30_000 + span.from_ms - start_ms)
+    assert span.from_ms - start_ms < 10
+
+
+@pytest.mark.parametrize("base", [False, True])
+@pytest.mark.parametrize("interval", [0.5, 30, 3_600])
+@in_virtual_time
+async def test_a_cut_on_request_leaves_the_follower_running_without_a_gap(world, interval, base):
+    world.shop.read_seconds = 1
+
+    async def write():
+        for number in range(1_000):
+            world.shop.put(z=str(number))
+            await asyncio.sleep(0.1)
+
+    async with running(world.follower(interval=interval, retain=30 * DAY)) as task:
+        writing = asyncio.ensure_future(write())
+        await asyncio.sleep(10)
+        world.shop.put(a="before the cut")
+        world.cluster.create("new").put(k="new")
+        await world.follower().cut(base=base)
+        assert (world.contents()["a"], world.contents(name="new")) == ("before the cut", {"k": "new"})
+        assert world.kinds().count("base") == 1 + base
+        await writing
+        await asyncio.sleep(interval + 700)
+        assert (task.done(), world.contents()["z"]) == (False, "999")
+    assert [span.gap for span in world.archive.spans()] == [None, None]
+    assert (world.archive.cluster_at().retain_ms, world.store.list("wanted/")) == (30 * DAY * 1_000, [])
+    assert len(world.shop.live_pins()) == 1
+    world.check()
+
+
+@in_virtual_time
+async def test_a_cut_on_request_replaces_a_damaged_chain(world):
+    await world.follower().cut()
+    world.store.files[world.archive.resolve("shop")[0].pieces[0].file] += b"x"
+    await world.follower().cut()
+    assert (world.kinds(), world.contents()) == (["base", "base"], {"a": "1", "z": "1"})
+
+
+@in_virtual_time
+async def test_catching_up_fails_if_a_keyspace_cannot_be_cut(world):
+    world.cluster.create("down").error = Unavailable("no leader")
+    follower = await world.started()
+    world.shop.put(a="last")
+    with pytest.raises(Unavailable, match="no leader"):
+        await follower.catch_up()
+    assert world.contents()["a"] == "last"
+    assert ArchiveView(world.store).without_cut() == ["down"]
+    assert Archive(world.store).keyspaces() == ["shop"]
