@@ -1,4 +1,6 @@
-"""Finds the cuts that a missing or damaged file has made unrestorable. Every call blocks, and may raise StoreError.
+"""Finds the cuts that a missing or damaged file has made unrestorable. Every call blocks.
+
+Calls raise StoreError, and WrongKey: a file that needs another key is not lost.
 
 Invariant: a cut is restorable exactly if the manifests and pieces of its chain are intact. A loss therefore reaches
            from its cut to the next base.
@@ -13,7 +15,7 @@ from dataclasses import dataclass
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, Series, check_link
 from kvstore.archive.cuts import Cut
-from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.encryption import KeyMissing, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 
@@ -66,7 +68,7 @@ class Audit:
             for number in series.missing:
                 if number in numbers:
                     archive.cut(series.id, number)
-        except (BackupDamaged, KeyMismatch) as error:
+        except (BackupDamaged, KeyMissing, NotEncrypted) as error:
             return Loss(number, numbers[-1], str(error), self._time_before(number))
         return None
 

@@ -22,6 +22,7 @@ from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
 from kvstore.archive.ownership import Claim, ForeignArchive, choose_history, is_related
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
+from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.scratch import ScratchFailed
@@ -50,7 +51,7 @@ OVERTAKEN_MAX = 3  # in a row, before it counts as a failure
 PATIENCE_SECONDS = 60.0  # of `catch_up`, with an activity that keeps failing
 CATCH_UP_STEPS_MAX = 10
 _CONTESTED = "another process keeps writing to the archive, or deleting from it"
-_TEMPORARY = (KVError, StoreError, BackupDamaged, NotRestorable, ScratchFailed, OSError)
+_TEMPORARY = (KVError, StoreError, BackupDamaged, KeyMismatch, NotRestorable, ScratchFailed, OSError)
 
 T = TypeVar("T")
 
@@ -172,7 +173,7 @@ class Follower:
         self.is_started, self._present_at = True, self._loop.time()
 
     async def step(self) -> None:
-        """One round of all keyspaces. Failures that may pass are logged. Raises Superseded, Refused or KeyMismatch."""
+        """One round of all keyspaces. Failures that may pass are logged. Raises Superseded or Refused."""
         await self._try("cluster", self._survey)
         await asyncio.gather(*(self._advance(series) for series in list(self._writers)))
         await self._try("idle keyspaces", self._record_idle)
@@ -180,9 +181,13 @@ class Follower:
     async def run(self) -> None:
         """Until cancelled. Raises Superseded, Refused or KeyMismatch."""
         while not self.is_started:
-            if await self._try("start", self.start):
-                break
-            await asyncio.sleep(min(RETRY_SECONDS, self._options.interval))
+            try:
+                await self.start()
+            except KeyMismatch:  # later, it means that one file is at fault
+                raise
+            except _TEMPORARY as error:
+                self._warn("start", error)
+                await asyncio.sleep(min(RETRY_SECONDS, self._options.interval))
         failed: asyncio.Future[BaseException] = self._loop.create_future()
         tasks = Tasks(lambda error: None if failed.done() else failed.set_result(error))
         tasks.spawn(self._keep_surveying(tasks))
@@ -486,7 +491,7 @@ class Follower:
                     self._swept[series] = min(self._swept.get(series, 0), merged.number)
                 writer.added_bytes = max(0, writer.added_bytes - added[0])
                 writer.added_pieces = max(0, writer.added_pieces - added[1])
-        except BackupDamaged as error:
+        except (BackupDamaged, KeyMismatch) as error:
             logger.error("%s: the stored chain cannot be merged, so the next cut is a base: %s", name, error)
             await writer.check(self._on_read)
             writer.wanted = head.number + 1

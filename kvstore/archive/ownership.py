@@ -22,7 +22,7 @@ from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest
 from kvstore.archive.histories import adopted_id, has_files, histories_in, history_at
-from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.encryption import KeyMismatch, NotEncrypted
 from kvstore.backup.fetch import Blocking
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store, StoreError, put
@@ -151,7 +151,7 @@ class Claim:
         number = self.manifest.number + 1 if self.manifest else 1
         numbers = range(number, self._archive.series(CLUSTER).last + 1)
         for number in numbers:
-            with suppress(BackupDamaged):
+            with suppress(BackupDamaged, NotEncrypted):
                 return self._archive.cluster_manifest(number).number
         return max(numbers.start, numbers.stop)
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, Series
 from kvstore.archive.cuts import CLUSTER, Cut
+from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, Store, StoreError, put
@@ -71,7 +72,7 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     attempt = Attempt(series_id, cut.number, cuts.MERGED + attempt_id)
     try:
         pieces = tuple(merge.write_base(archive, chain, attempt.new_name))
-    except (StoreError, BackupDamaged, ScratchFailed):
+    except (StoreError, BackupDamaged, KeyMismatch, ScratchFailed):
         with suppress(StoreError):
             attempt.discard(store)
         raise
@@ -106,7 +107,7 @@ def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dic
         except BackupDamaged as error:
             pruned.problems.append(str(error))
     if not pruned.problems:
-        with suppress(BackupDamaged):  # the manifest in force then is lost; a later call passes it
+        with suppress(BackupDamaged, KeyMismatch):  # the manifest in force then is lost; a later call passes it
             _raise_floor(archive, archive.series(CLUSTER), archive.cluster_at(oldest_ms).number, pruned)
     pruned.orphans += 0 if dry_run else archive.store.clean()
     return pruned

@@ -22,6 +22,7 @@ from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo
 from kvstore.archive.retention import DELETED, Attempt
+from kvstore.backup.encryption import WrongKey
 from kvstore.backup.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError, put
@@ -132,10 +133,14 @@ class SeriesWriter:
             return None if loss.first < max(series.floor, 0, *series.merged) else loss  # a merge has passed it
 
         # The second search rules out a volume that was unmounted during the first.
-        if await shared.blocking(find) and (loss := await shared.blocking(find)):
-            self._loss = loss
-            if self.loss is not None:
-                logger.error("%s: cuts are lost, so the next one is a base: %s", self.keyspace.name, loss.reason)
+        try:
+            if await shared.blocking(find):
+                self._loss = await shared.blocking(find) or self._loss
+        except WrongKey as error:
+            logger.error("%s: the chain needs another key, so the next cut is a base: %s", self.keyspace.name, error)
+            self.wanted = head.number + 1
+        if self.loss is not None:
+            logger.error("%s: cuts are lost, so the next one is a base: %s", self.keyspace.name, self.needs_base)
 
     async def step(self) -> bool:
         """Store a cut, unless nothing has changed. Returns False if it only finished the cut of an earlier step."""

@@ -29,10 +29,10 @@ class Handmade:
         self.store, self.id, self.manifests = store, archive, []
         self.set_cluster(NOW_MS, **cluster)
 
-    def set_cluster(self, time_ms, **fields):
+    def set_cluster(self, time_ms, format=cuts.FORMAT, **fields):
         number = len(self.manifests) + 1
         manifest = ClusterManifest(
-            format=cuts.FORMAT, archive=self.id, time_ms=time_ms, number=number, follower="f", cluster=pieces.CLUSTER,
+            format=format, archive=self.id, time_ms=time_ms, number=number, follower="f", cluster=pieces.CLUSTER,
             previous=self.manifests[-1].checksum if self.manifests else "", interval_ms=STEP_MS, retain_ms=0, **fields,
         )  # fmt: skip
         self.manifests.append(cuts.sealed(manifest))

@@ -8,7 +8,7 @@ import pytest
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.view import ArchiveView
-from kvstore.backup.encryption import Keys
+from kvstore.backup.encryption import Keys, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import EncryptedStore, MemoryStore
 from tests.archive.model_cluster import World, in_virtual_time, running
@@ -81,7 +81,7 @@ async def test_no_loss_gives_a_wrong_restore_or_stays_unnamed(encrypted, how):
             reader = ArchiveView(files)
             try:
                 rows = list(merge.records(reader, reader.resolve("shop", time)))
-            except (BackupDamaged, NotRestorable):
+            except (BackupDamaged, NotEncrypted, NotRestorable):
                 assert time not in listed
             else:
                 assert {row.key.decode(): row.record.value.decode() for row in rows} == truth[time], name

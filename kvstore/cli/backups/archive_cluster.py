@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager
 from typing import Any, Self
@@ -18,6 +19,7 @@ from kvstore.base.errors import NotFound
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST
 from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.rest import Rest
 
 
@@ -52,6 +54,7 @@ class RestCluster:
                     settings=KeyspaceSettings.of(row),
                 )
                 for row in await self._rest.get("/v1/keyspaces")
+                if row["name"] != LOCK_KEYSPACE  # each cut changes it again
             )
         return Survey(cluster, keyspaces, str(routes.get("cluster_version", OLDEST)))
 

@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import click
@@ -17,6 +17,7 @@ import click
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.ownership import ForeignArchive, NotAnArchive, Refused, Superseded
 from kvstore.backup.fetch import Advance
+from kvstore.backup.store import EncryptedStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB
@@ -29,6 +30,7 @@ from kvstore.cli.backups.archive_reports import register, report_ages
 from kvstore.cli.backups.backup import RATE_MIB
 from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
@@ -183,13 +185,15 @@ async def _follower(
     target: Target, url: str, options: Options, storage: Storage, *, monitored: bool
 ) -> AsyncIterator[Follower]:
     """Turns the follower's errors into CommandFailed."""
-    async with target.rest(seconds=30.0) as rest, RestCluster(rest) as cluster:
+    async with target.rest(seconds=30.0) as rest, RestCluster(rest) as cluster, AsyncExitStack() as stack:
         try:
             if monitored:
                 await register(rest, url, options.interval, options.only)
+            backend = storage.backend(url)
+            await stack.enter_async_context(writing(target, backend, url))
             yield Follower(
                 cluster,
-                storage.open(url),
+                EncryptedStore(backend, storage.keys),
                 options,
                 clock=SystemClock(),
                 rng=random.SystemRandom(),

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json
 from kvstore.cli.rest import Rest
@@ -46,7 +47,7 @@ def _report(url: str, interval: float, ages: Mapping[int, float | None], prune_e
 async def register(rest: Rest, url: str, interval: float, only: Container[str]) -> None:
     """Have the archive monitored before it is opened, because a follower that cannot start backs nothing up."""
     rows = await rest.get("/v1/keyspaces")
-    if numbers := [row["number"] for row in rows if not only or row["name"] in only]:
+    if numbers := [row["number"] for row in rows if row["name"] != LOCK_KEYSPACE and (not only or row["name"] in only)]:
         with suppress(CommandFailed):  # `report_ages` says why
             await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers)))
 
