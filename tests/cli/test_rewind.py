@@ -393,6 +393,7 @@ def test_a_time_that_history_does_not_cover_changes_nothing(keyspace):
         ("--to", "1m ago", "--start", "a", "--end", "a"),
         ("--to", "2026-03-01T14:05:00", "--prefix", "a"),
         ("--prefix", "a"),
+        ("--to", "1m ago", "--prefix", "a", "--history", "1"),
     ],
 )
 def test_usage_errors(cluster, arguments):

@@ -22,7 +22,7 @@ from kvstore.cli import failure
 from kvstore.cli.backups.rewind_past import Past, from_archive, from_history, keeping_history
 from kvstore.cli.backups.rewind_plan import ACTIONS, SKIPS, Plan, Selection, present_states
 from kvstore.cli.backups.rewind_run import Rewind
-from kvstore.cli.backups.storage_options import Storage, storage_options
+from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import check_range, range_options
@@ -30,7 +30,7 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.records import field, readable, shortened
 from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import confirm
+from kvstore.cli.threads import confirm, in_daemon_thread
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -67,10 +67,18 @@ _SKIPPED = {
 @click.option("--include-queues", is_flag=True, help="Also rewind queues, which delivers acknowledged messages again.")
 @click.option("--dry-run", is_flag=True, help="Only print the preview.")
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@history_option
 @storage_options
 @kvctl_command
 async def rewind(
-    target: Target, to: datetime, url: str | None, storage: Storage, dry_run: bool, yes: bool, **flags: Any
+    target: Target,
+    to: datetime,
+    url: str | None,
+    history: str | None,
+    storage: Storage,
+    dry_run: bool,
+    yes: bool,
+    **flags: Any,
 ) -> None:
     """Return a range of keys to an earlier time.
 
@@ -78,6 +86,8 @@ async def rewind(
     command as a whole is not. A key that changes after the preview is reported and skipped.
     """
     start, end = _range(*(flags.pop(name) for name in ("prefix", "start", "end", "all_keys")))
+    if url is None and history is not None:
+        raise click.UsageError("--history selects a history of an archive, so it needs --from")
     if url is None and storage.keys is not None:
         note("warning: without --from, the encryption key is not used")
     if not (yes or dry_run or sys.stdin.isatty()):
@@ -91,7 +101,8 @@ async def rewind(
                     if url is None:
                         past = from_history(client, start, end, to)
                     else:
-                        past = await from_archive(url, storage.open(url), target.keyspace, start, end, to)
+                        store = await in_daemon_thread(lambda: storage.open_history(url, history))
+                        past = await from_archive(url, store, target.keyspace, start, end, to)
                     await plan.compare(past.states, present_states(client, start, end), progress)
             asks = bool(plan.writes) and not (yes or dry_run)
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
