@@ -7,7 +7,7 @@ import logging
 import random
 import signal
 import sys
-import time
+import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any
@@ -17,7 +17,7 @@ import click
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.ownership import ForeignArchive, NotAnArchive, Refused, Superseded
 from kvstore.backup.fetch import Advance
-from kvstore.backup.store import EncryptedStore
+from kvstore.backup.store import EncryptedStore, StoreError
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB
@@ -185,7 +185,15 @@ async def _follower(
     target: Target, url: str, options: Options, storage: Storage, *, monitored: bool
 ) -> AsyncIterator[Follower]:
     """Turns the follower's errors into CommandFailed."""
+    closed = threading.Event()
+
+    def pace(size: int) -> None:
+        """Runs in a thread. Nobody waits for a follower's checks, so they keep to --rate."""
+        if closed.wait(size / options.bytes_per_second if monitored else 0):
+            raise StoreError("the follower has stopped")
+
     async with target.rest(seconds=30.0) as rest, RestCluster(rest) as cluster, AsyncExitStack() as stack:
+        stack.callback(closed.set)
         try:
             if monitored:
                 await register(rest, url, options.interval, options.only)
@@ -199,7 +207,7 @@ async def _follower(
                 rng=random.SystemRandom(),
                 blocking=in_daemon_thread,
                 progress=_BaseProgress().shown,
-                on_read=lambda size: time.sleep(size / options.bytes_per_second if monitored else 0),
+                on_read=pace,
             )
         except Superseded as error:
             hint = "run one follower per archive; the one that started last continues"
