@@ -99,7 +99,7 @@ services:
     profiles: [archive]
     entrypoint: [kvctl]
     # Compose cannot exempt an exit code from restarts: stop this follower before starting another on its volume.
-    command: archive follow /var/lib/kvstore/archive ${KVSTORE_ARCHIVE_OPTIONS:-}  # such as --retain 30d
+    command: archive follow /var/lib/kvstore/archive ${KVSTORE_ARCHIVE_OPTIONS:-}  # such as --retain 30d or --adopt
     stop_grace_period: 35s  # the last cut takes up to 20 s, and needs the nodes: stop this service first
     environment: {KVCTL_ENDPOINTS: "n1:7001,n2:7002,n3:7003", TMPDIR: /var/lib/kvstore}
     secrets: []  # it is a client, not a member

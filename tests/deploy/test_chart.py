@@ -106,9 +106,9 @@ def test_the_follower_is_no_node_and_runs_alone():
 
 
 def test_the_follower_gets_the_options_that_were_set():
-    objects = render({"archive": {"enabled": True, "volume": {"size": "1Gi"}, "retain": "30d"}})
+    objects = render({"archive": {"enabled": True, "volume": {"size": "1Gi"}, "retain": "30d", "adopt": True}})
     (container,) = pod_of(objects["Deployment/kvstore-archive"])["containers"]
-    assert container["command"][5:] == ["--retain=30d"]
+    assert container["command"][5:] == ["--retain=30d", "--adopt"]
 
 
 def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):

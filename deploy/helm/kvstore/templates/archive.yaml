@@ -51,6 +51,9 @@ spec:
             {{- with $archive.retain }}
             - --retain={{ . }}
             {{- end }}
+            {{- if $archive.adopt }}
+            - --adopt
+            {{- end }}
             {{- if $archive.encryptionKeySecret }}
             - --encryption-key-file=/etc/archive/key
             {{- end }}
