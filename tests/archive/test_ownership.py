@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import zlib
 
 import pytest
 
@@ -26,7 +27,7 @@ def beside(world, cluster, *, restored_from=()):
     """Another cluster that is given the same location."""
     other = World(cluster=cluster, seed=100)
     other.store = other.files = world.store
-    other.cluster.takes = 1_000  # pins are numbered
+    other.cluster.takes = zlib.crc32(cluster.encode())  # pins are numbered, and must differ between clusters
     other.cluster.restored_from = list(restored_from)
     other.shop.put(a=cluster)
     return other
