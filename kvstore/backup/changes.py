@@ -1,9 +1,9 @@
-"""Collects the changes of many increments, and returns each key's newest one in key order: an external merge sort.
+"""The external merge sort: collects rows, such as those of many increments, and returns each key's newest in key order.
 
 Changes are held in memory up to a limit, and then written to a temporary file as a sorted run.
 
 Invariant: memory holds about `memory_bytes` of changes, plus one block per run.
-Invariant: fewer than FAN_IN runs exist per level, so open files grow with the logarithm of the data.
+Invariant: fewer than `fan_in` runs exist per level, so open files grow with the logarithm of the data.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
 
-from kvstore.backup.scratch import Scratch
+from kvstore.backup.scratch import Folder, Scratch
 from kvstore.backup.scratch import ScratchFailed as ScratchFailed
 from kvstore.base.limits import KIB, MIB
 
@@ -54,7 +54,9 @@ def blocks_of(rows: Iterable[Row], bytes_max: int, rows_max: int) -> Iterator[li
 class Changes:
     """Call `close` when done. Methods raise ScratchFailed."""
 
-    def __init__(self, memory_bytes: int = MEMORY_BYTES) -> None:
+    def __init__(self, memory_bytes: int = MEMORY_BYTES, folder: Folder | None = None, fan_in: int = FAN_IN) -> None:
+        self._fan_in = fan_in
+        self._folder = folder
         self._memory_bytes = memory_bytes
         self._held: dict[bytes, Row] = {}
         self._held_bytes = 0
@@ -75,13 +77,13 @@ class Changes:
         """Move the changes out of memory."""
         if not self._held:
             return
-        runs = self._runs
-        runs.append(_Run(self._sorted(), level=0))
+        runs, fan_in = self._runs, self._fan_in
+        runs.append(_Run(self._sorted(), self._folder, level=0))
         self._held.clear()
         self._held_bytes = 0
-        while len(runs) >= FAN_IN and runs[-FAN_IN].level == runs[-1].level:
-            parts = runs[-FAN_IN:]
-            runs[-FAN_IN:] = [_Run(newest(parts[::-1]), level=parts[0].level + 1)]
+        while len(runs) >= fan_in and runs[-fan_in].level == runs[-1].level:
+            parts = runs[-fan_in:]
+            runs[-fan_in:] = [_Run(newest(parts[::-1]), self._folder, level=parts[0].level + 1)]
             for part in parts:
                 part.close()
 
@@ -101,9 +103,9 @@ class Changes:
 class _Run:
     """Sorted rows in a temporary file. They can be read any number of times."""
 
-    def __init__(self, rows: Iterable[Row], *, level: int) -> None:
+    def __init__(self, rows: Iterable[Row], folder: Folder | None, *, level: int) -> None:
         self.level = level
-        self._file = Scratch(list[Row])
+        self._file = Scratch(list[Row], folder)
         try:
             for block in blocks_of(rows, BLOCK_BYTES, BLOCK_BYTES // ROW_OVERHEAD_BYTES):
                 self._file.write(block)

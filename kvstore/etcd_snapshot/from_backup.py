@@ -13,7 +13,6 @@ Invariant: a key that would expire here also expires in etcd.
 
 from __future__ import annotations
 
-import errno
 import gc
 import hashlib
 import logging
@@ -28,12 +27,13 @@ from pathlib import Path
 import msgspec
 
 from kvstore import __version__
+from kvstore.backup.changes import Changes, newest
 from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, encode_frame
 from kvstore.backup.piece import PieceCheck
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
+from kvstore.backup.scratch import Folder, ScratchFailed
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, MIB
 from kvstore.base.shards import keyspace_range
 from kvstore.etcd_snapshot import pages
-from kvstore.etcd_snapshot.sorter import Sorter, Spool
 from kvstore.etcd_snapshot.writer import Bucket, Database, Pair
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import split_data
@@ -43,6 +43,8 @@ logger = logging.getLogger(__name__)
 SIZE = struct.Struct(">Q")  # of the database
 EXIT_NO_SPACE = 3
 BUFFER_BYTES = 256 * KIB
+SORT_BYTES = 32 * MIB
+SORT_FILES = 512  # merging runs needs their size again on disk, so it is put off until 16 GiB
 NICENESS = 3  # half the share of the node; more would stall a snapshot on a busy machine
 TTL_LEASES = 0x7474 << 48  # plus the seconds: the id of the lease that replaces a native TTL
 
@@ -66,11 +68,17 @@ def encode_deletes(keys: list[bytes]) -> bytes:
     return encode_frame(Kind.BLOCK, msgspec.msgpack.encode(keys))
 
 
-class Converter:
-    """The methods raise BackupDamaged or OSError."""
+def sorted_bucket(entries: Changes) -> Bucket:
+    """Reads the entries twice, because the writer needs all their sizes first."""
+    sizes = (len(row[0]) + len(row[1]) for row in newest(entries.sources()))
+    return Bucket(sizes, (row[:2] for row in newest(entries.sources())))
 
-    def __init__(self, spool: Spool) -> None:
-        self._keys, self._leases = Sorter(spool), Sorter(spool)
+
+class Converter:
+    """Call `close` after the database has been read. The methods raise BackupDamaged or ScratchFailed."""
+
+    def __init__(self, folder: Folder) -> None:
+        self._keys, self._leases = Changes(SORT_BYTES, folder, SORT_FILES), Changes(SORT_BYTES, folder)
         self._lease_ids: set[int] = set()
         self._ttl_leases: dict[int, int] = {}  # by seconds
         self._count = 0  # of entries
@@ -97,7 +105,7 @@ class Converter:
         return self._database(header.revision)
 
     def _add_keys(self, pairs: list[Pair], ttls_ms: list[int], leases: list[int]) -> None:
-        add, revision, count, newest = self._keys.add, pages.REVISION.pack, self._count, self._newest
+        rows, revision, count, highest = [], pages.REVISION.pack, self._count, self._newest
         for (stored, record), ttl_ms, lease in zip(pairs, ttls_ms, leases, strict=True):
             key = stored[_KEY_START:]
             mod, create, version, value = split_data(record)
@@ -108,16 +116,19 @@ class Converter:
                 fields += b"\x2a", _varint(len(value)), value
             if lease or ttl_ms:
                 fields += b"\x30", _signed(self._lease_of(lease, ttl_ms))
-            add(revision(mod, b"_", count), b"".join(fields))  # the sub-revision only has to be distinct
+            rows.append(
+                (revision(mod, b"_", count), b"".join(fields), 0, 0)
+            )  # the sub-revision only has to be distinct
             count += 1
-            if mod > newest:
-                newest = mod
-        self._count, self._newest = count, newest
+            if mod > highest:
+                highest = mod
+        self._keys.add(rows)
+        self._count, self._newest = count, highest
 
     def _add_deletes(self, keys: list[bytes], revision: int) -> None:
         for key in keys:
             name = pages.REVISION.pack(revision, b"_", self._count) + pages.TOMBSTONE
-            self._keys.add(name, b"\x0a" + _varint(len(key)) + key)
+            self._keys.add([(name, b"\x0a" + _varint(len(key)) + key, 0, 0)])
             self._count += 1
             self._newest = max(self._newest, revision)
 
@@ -136,18 +147,22 @@ class Converter:
 
     def _add_lease(self, lease: int, seconds: int) -> None:
         self._lease_ids.add(lease)
-        self._leases.add(pages.LEASE_ID.pack(lease), b"\x08" + _signed(lease) + b"\x10" + _varint(seconds))
+        self._leases.add([(pages.LEASE_ID.pack(lease), b"\x08" + _signed(lease) + b"\x10" + _varint(seconds), 0, 0)])
 
     def _database(self, revision: int) -> Database:
         current = pages.REVISION.pack(revision, b"_", 0)
         if self._newest < revision:
             # etcdutl takes the revision from the last entry. No watch can match this one, since its key is empty.
-            self._keys.add(current + pages.TOMBSTONE, b"")
+            self._keys.add([(current + pages.TOMBSTONE, b"", 0, 0)])
         compactions = (pages.SCHEDULED_COMPACTION, pages.FINISHED_COMPACTION) if revision > 1 else ()
         buckets = {name: Bucket.of({}) for name in _EMPTY_BUCKETS}
         buckets[pages.META_BUCKET] = Bucket.of(dict.fromkeys(compactions, current))
-        buckets[pages.KEY_BUCKET], buckets[pages.LEASE_BUCKET] = self._keys.finish(), self._leases.finish()
+        buckets[pages.KEY_BUCKET], buckets[pages.LEASE_BUCKET] = sorted_bucket(self._keys), sorted_bucket(self._leases)
         return Database(buckets)
+
+    def close(self) -> None:
+        self._keys.close()
+        self._leases.close()
 
 
 def with_hash(database: Database) -> Iterator[bytes]:
@@ -165,16 +180,22 @@ def main(version: str, folder: str, keep_free: str) -> int:
     os.nice(NICENESS)
     gc.disable()  # there are millions of tuples, and no cycles
     try:
-        with closing(Spool(Path(folder), int(keep_free))) as spool, open(1, "wb", BUFFER_BYTES) as output:
-            database = Converter(spool).convert(iter(partial(os.read, 0, BUFFER_BYTES), b""))
+        with (
+            closing(Converter(Folder(Path(folder), int(keep_free)))) as converter,
+            open(1, "wb", BUFFER_BYTES) as output,
+        ):
+            database = converter.convert(iter(partial(os.read, 0, BUFFER_BYTES), b""))
             output.write(SIZE.pack(database.size))
             output.writelines(with_hash(database))
     except ConnectionError:  # the node has gone
         return 1
-    except (BackupDamaged, OSError) as error:
-        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+    except ScratchFailed as error:
+        if error.is_full:
             return EXIT_NO_SPACE
-        logger.error("cannot convert a backup to an etcd snapshot: %s", error)  # to the node's standard error
+        logger.error("cannot sort an etcd snapshot in %s: %s", folder, error.cause)  # to the node's standard error
+        return 1
+    except (BackupDamaged, OSError) as error:
+        logger.error("cannot convert a backup to an etcd snapshot: %s", error)
         return 1
     return 0
 

@@ -118,7 +118,7 @@ class FileSource:
                 copy.write(data)
             copy.flush()
         except OSError as error:
-            raise ScratchFailed(describe_os_error(error)) from None
+            raise ScratchFailed(error) from None
         return copy
 
     def _lock(self, descriptor: int) -> None:
