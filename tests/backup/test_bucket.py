@@ -8,9 +8,10 @@ from kvstore.backup import fetch
 from kvstore.backup.location import open_store
 from kvstore.backup.run import BackupRun
 from kvstore.backup.store import put
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.failure import CommandFailed
 from kvstore.testing.local_cluster import ThreadedCluster
-from tests.archive.s3_server import s3_server, s3_url  # noqa: F401
+from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
 from tests.cli.conftest import Kvctl
 
 pytestmark = pytest.mark.slow
@@ -51,6 +52,14 @@ def test_a_backup_in_a_bucket_resumes_verifies_and_restores(cluster, s3_url, tmp
         assert {item.key: item.value for item in kv.scan()} == DATA
     bucket.delete(pieces[1])
     assert f"{pieces[1]} is missing" in ctl("backup", "verify", *place, exit_code=1).stdout
+
+
+def test_a_server_without_conditional_writes_takes_a_lock_that_is_not_backed_up(cluster, s3_url, monkeypatch):  # noqa: F811
+    imitate(monkeypatch, "ignores")
+    ctl = Kvctl(cluster.endpoints[0])
+    names = {one["name"] for one in ctl.json("backup", s3_url)["keyspaces"]}
+    assert {row["name"] for row in ctl.json("keyspaces")} - names == {LOCK_KEYSPACE}
+    assert ctl.json("backup", "verify", s3_url)["sound"]
 
 
 def test_a_prefix_with_other_files_is_refused(cluster, s3_url):  # noqa: F811

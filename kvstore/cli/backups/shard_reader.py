@@ -21,6 +21,7 @@ from kvstore.cli.shard_routes import RouteIndex, ShardRoute, parse_routes
 
 READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds
 ROUTES_SECONDS = 5.0  # routes are only hints, and are also fetched after every failure
+ABORTS_MAX = 3  # of a piece, at the same frame, by the only replica
 
 
 @contextmanager
@@ -52,7 +53,7 @@ class ShardReader:
         self._routes_until = 0.0
         self._unreached: set[str] = set()  # sources that are tried last
         self._broken: dict[int, str] = {}  # by shard: the source whose stream failed last
-        self._aborts: dict[int, tuple[bytes, int]] = {}  # by shard: the start and the frames of its last aborted stream
+        self._aborts: dict[int, list[tuple[bytes, int]]] = {}  # by shard: the start and frames of its last aborts
 
     async def __aenter__(self) -> Self:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
@@ -93,10 +94,10 @@ class ShardReader:
         raise failure
 
     def _on_abort(self, route: ShardRoute, place: tuple[bytes, int], frame: Frame) -> None:
-        """The frame has only text. Of its causes, only damage stops a stream twice at the same place."""
-        if len(route.sources) == 1 and self._aborts.get(route.shard) == place:
+        """The frame has no `reason`. Its other causes depend on timing, so only damage keeps to one place."""
+        places = self._aborts[route.shard] = [*self._aborts.get(route.shard, ()), place][-ABORTS_MAX:]
+        if len(route.sources) == 1 and places.count(place) == ABORTS_MAX:
             raise OnlyCopyDamaged(f"the only copy of shard {route.shard}: {frame.body.decode('utf-8', 'replace')}")
-        self._aborts[route.shard] = place
 
     def _sources(self, route: ShardRoute) -> list[str]:
         """The user's endpoints are the fallback, because advertised addresses may be unreachable (containers)."""
