@@ -23,7 +23,7 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 
-from kvstore.backup.changes import Row
+from kvstore.backup.changes import Row, blocks_of
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.base.limits import (
@@ -211,32 +211,20 @@ class KeyspaceRestore:
 async def _first_done(tasks: set[asyncio.Task[dict[str, Any]]]) -> set[asyncio.Task[dict[str, Any]]]:
     """Wait for a task to finish, raise its error if any, and return the pending tasks."""
     done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    try:
-        for task in done:
-            task.result()
-    except BaseException:
-        for task in left:
-            task.cancel()
-        raise
+    for task in done:
+        task.result()
     return left
 
 
 def _batches(rows: Iterable[Row]) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
     """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
-    batch: list[Item] = []
-    lifetimes: list[Lifetime] = []
-    size = 0
-    for stored, raw, ttl_ms, lease in rows:
-        record = decode_data(stored, raw)
-        key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
-        batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
-        lifetimes.append((ttl_ms, lease))
-        size += len(stored) + len(raw)
-        if size >= BATCH_BYTES or len(batch) >= RESTORE_RECORDS_MAX:
-            yield batch, lifetimes, size
-            batch, lifetimes, size = [], [], 0
-    if batch:
-        yield batch, lifetimes, size
+    for block in blocks_of(rows, BATCH_BYTES, RESTORE_RECORDS_MAX):
+        batch = []
+        for stored, raw, _, _ in block:
+            record = decode_data(stored, raw)
+            key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
+            batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
+        yield batch, [row[2:] for row in block], sum([len(row[0]) + len(row[1]) for row in block])
 
 
 class RestoreRun:
