@@ -194,6 +194,11 @@ class KVError(Exception):
     def info(self) -> CodeInfo:
         return REASONS.get(self.reason) or CODES[self.code]
 
+    @property
+    def is_final(self) -> bool:
+        """Whether a request or watch that someone waits for ends with this error, instead of being retried."""
+        return self.info.retry is Retry.NEVER
+
 
 class NotFound(KVError):
     code = Code.NOT_FOUND
@@ -234,9 +239,13 @@ class ReplicaStopped(Unavailable):
 
 
 class OnlyCopyDamaged(ReplicaStopped):
-    """No other replica can serve the request, so its caller is told at once. Background work keeps retrying."""
+    """No other replica can serve the request. Requests fail immediately, but background work keeps retrying."""
 
     reason = "only_copy_damaged"
+
+    @property
+    def is_final(self) -> bool:
+        return True
 
 
 class Timeout(KVError):

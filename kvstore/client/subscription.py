@@ -17,7 +17,7 @@ from functools import partial
 
 import msgspec
 
-from kvstore.base.errors import Code, Invalid, KVError, OnlyCopyDamaged, Retry, Unavailable
+from kvstore.base.errors import Code, Invalid, KVError, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.client.event_buffer import EventBuffer
 from kvstore.client.link import DIAL_PATIENCE_SECONDS, Link, timeout_ms
@@ -214,8 +214,7 @@ class Subscription:
         link, self._link = self._link, None
         self._error = error
         # After UNAUTHENTICATED the link reconnects with the current token. If all nodes deny it, the watch is ended.
-        is_final = error.info.retry is Retry.NEVER or isinstance(error, OnlyCopyDamaged)
-        if is_final and error.code is not Code.UNAUTHENTICATED:
+        if error.is_final and error.code is not Code.UNAUTHENTICATED:
             self.end(error)
         elif self._refused is not None:
             self._refused.set_result(None)

@@ -27,7 +27,7 @@ from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.api.etcd.watch_divided import LargeResponses, Selection
 from kvstore.api.etcd.watch_events import Frames
 from kvstore.api.etcd.watch_sink import EtcdWatch
-from kvstore.base.errors import Compacted, KVError, OnlyCopyDamaged, Overloaded, Retry, Unauthenticated
+from kvstore.base.errors import Compacted, KVError, Overloaded, Unauthenticated
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import UNLISTED
 from kvstore.base.tasks import Tasks
@@ -311,7 +311,7 @@ class WatchStream:
             self._tasks.spawn(self._send_divided(watch, error.revision))
         elif isinstance(error, Compacted):
             self._tasks.spawn(self._end_compacted(watch))
-        elif error.info.retry == Retry.NEVER or isinstance(error, Overloaded | OnlyCopyDamaged):
+        elif error.is_final or isinstance(error, Overloaded):
             # Overloaded means too many watches.
             self._end(watch, cancel_reason=_reason(errors.rpc_error(error)))
         else:

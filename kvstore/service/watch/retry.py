@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from kvstore.base.errors import KVError, OnlyCopyDamaged, Retry, Unavailable
+from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
 from kvstore.router.forward import while_moving
 from kvstore.wire.progress import transfer_seconds_max
@@ -36,7 +36,7 @@ async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float | None =
                     with while_moving(moving_seconds_max, postpone):
                         return await attempt()
                 except KVError as error:
-                    if error.info.retry == Retry.NEVER or isinstance(error, OnlyCopyDamaged):
+                    if error.is_final:
                         raise
                     reason = error.message
                 await asyncio.sleep(RETRY_SECONDS)
