@@ -21,7 +21,7 @@ import click
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.damage_text import unrepaired_shards
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.cluster_status import incomplete_keyspaces
 from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
@@ -135,6 +135,11 @@ def _without_replicas(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 "kvctl members  # start the nodes that are down",
                 "only if those disks are permanently lost: delete the keyspace, and kvctl restore BACKUP --only NAME",
+                *(
+                    ["default cannot be deleted: restore it --as another name, or into a new cluster"]
+                    if DEFAULT_KEYSPACE_NAME in names
+                    else []
+                ),
             ],
         )
 
