@@ -100,7 +100,8 @@ services:
     entrypoint: [kvctl]
     # Compose cannot exempt an exit code from restarts: stop this follower before starting another on its volume.
     command: archive follow /var/lib/kvstore/archive ${KVSTORE_ARCHIVE_OPTIONS:-}  # such as --retain 30d or --adopt
-    stop_grace_period: 35s  # the last cut takes up to 20 s, and needs the nodes: stop this service first
+    stop_grace_period: 35s  # the last cut takes up to 20 s
+    depends_on: [n1, n2, n3]  # and needs the nodes, so Compose must stop them later
     environment: {KVCTL_ENDPOINTS: "n1:7001,n2:7002,n3:7003", TMPDIR: /var/lib/kvstore}
     secrets: []  # it is a client, not a member
     healthcheck: {disable: true}  # the cluster monitors it: KvstoreArchiveBehind
