@@ -16,7 +16,7 @@ from kvstore.backup import manifest
 from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.encryption import Keys
 from kvstore.backup.files import MANIFEST, PIECE
-from kvstore.backup.store import UPLOADS, DirectoryStore, StoreError, Upload, _FileUpload, check_name
+from kvstore.backup.store import UPLOADS, DirectoryStore, FileUpload, StoreError, Upload, check_name
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 T = TypeVar("T")
@@ -94,7 +94,7 @@ class _LockedStore(DirectoryStore):
         return _RenamingUpload(self.path, check_name(name), replace=False)
 
 
-class _RenamingUpload(_FileUpload):
+class _RenamingUpload(FileUpload):
     def _publish(self) -> bool:
         if free := not self._path.exists():
             self._part.rename(self._path)

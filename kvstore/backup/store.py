@@ -159,10 +159,10 @@ class DirectoryStore:
             return _MemoryUpload(name, self._create_marker)
         if "cuts" in folders:
             self._fill_reserve()
-        return _FileUpload(self.path, name, replace=False)
+        return FileUpload(self.path, name, replace=False)
 
     def _create(self, name: str, data: bytes) -> None:
-        with _FileUpload(self.path, name, replace=False) as upload:
+        with FileUpload(self.path, name, replace=False) as upload:
             upload.write(data)
             upload.commit()
 
@@ -185,7 +185,7 @@ class DirectoryStore:
                     self._create(name, secrets.token_bytes(RESERVE_FILE_BYTES))  # a file system may compress zeros
 
     def replace(self, name: str) -> Upload:
-        return _FileUpload(self.path, check_name(name), replace=True)
+        return FileUpload(self.path, check_name(name), replace=True)
 
     def folders(self, prefix: str = "") -> list[str]:
         with _disk_errors(self.path):
@@ -284,7 +284,7 @@ def _make_durable_directory(path: Path, owner: os.stat_result | None) -> None:
         sync_folder(one.parent)
 
 
-class _FileUpload:
+class FileUpload:
     """Writes under UPLOADS, then links the file into place: unlike a rename, a link never replaces."""
 
     def __init__(self, root: Path, name: str, *, replace: bool) -> None:

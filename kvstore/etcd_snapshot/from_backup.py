@@ -116,9 +116,8 @@ class Converter:
                 fields += b"\x2a", _varint(len(value)), value
             if lease or ttl_ms:
                 fields += b"\x30", _signed(self._lease_of(lease, ttl_ms))
-            rows.append(
-                (revision(mod, b"_", count), b"".join(fields), 0, 0)
-            )  # the sub-revision only has to be distinct
+            name = revision(mod, b"_", count)  # the sub-revision only has to be distinct
+            rows.append((name, b"".join(fields), 0, 0))
             count += 1
             if mod > highest:
                 highest = mod

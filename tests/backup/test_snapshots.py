@@ -22,6 +22,7 @@ from kvstore.operations.two_phase import Prepare, Resolve
 from kvstore.replica.environment import Environment
 from kvstore.service import snapshots
 from kvstore.service.shards import Shards
+from kvstore.state import pins
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 
@@ -284,3 +285,16 @@ def test_a_full_disk_still_allows_a_consistent_backup(bank, after_first_piece, m
         bank.kv.put("a", "1", timeout=4)
     summary = bank.back_up()
     assert (summary["records"], summary["per_shard"]) == (len(ACCOUNTS), [])
+
+
+def test_a_backup_holds_only_pins_that_yield_to_writes(bank, monkeypatch):
+    held, changed = [], pins.changed
+
+    def recording(*arguments, **named):
+        result = changed(*arguments, **named)
+        held.extend(result if isinstance(result, tuple) else ())
+        return result
+
+    monkeypatch.setattr(pins, "changed", recording)
+    assert bank.back_up()["per_shard"] == []
+    assert {pin.yields for pin in held} == {True}

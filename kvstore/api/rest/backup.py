@@ -45,6 +45,7 @@ from kvstore.base.errors import (
     DamagedRecord,
     Invalid,
     NotFound,
+    OnlyCopyDamaged,
     ReplicaStopped,
     ShareExceeded,
     TooLarge,
@@ -196,6 +197,8 @@ class BackupEndpoint:
         wanted = Wanted.parse(query_of(request, frozenset(Wanted._fields)))
         try:
             source = await self._open(shard, wanted)
+        except OnlyCopyDamaged:  # there is no other replica to relay from
+            raise
         except (NotFound, ReplicaStopped):
             routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
             if (route := next((one for one in routes if one.id == shard and one.replicas), None)) is None:

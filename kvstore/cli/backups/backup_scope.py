@@ -20,7 +20,7 @@ from kvstore.backup.piece import PieceInfo
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.policy_document import PolicyDocument
-from kvstore.base.versions import Feature
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli import failure
 from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
@@ -49,11 +49,14 @@ class BackupScope(ShardReader):
         super().__init__(rest)
         self._only = only
         self._cluster = ""
+        self._takes_cuts = False  # unlike a snapshot, a cut never makes the cluster refuse a write
         self._keyspaces: list[KeyspaceInfo] = []  # as last listed
 
     async def check(self) -> str:
         """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
-        cluster = (await self._rest.get("/v1/routes")).get("cluster_id")  # absent in 0.2
+        routes = await self._rest.get("/v1/routes")
+        cluster = routes.get("cluster_id")  # absent in 0.2
+        self._takes_cuts = ClusterVersion(routes.get("cluster_version", OLDEST)).allows(Feature.YIELDING_PINS)
         try:
             await (self._rows() if self._only else self._policy())
         except CommandFailed as failed:
@@ -91,9 +94,10 @@ class BackupScope(ShardReader):
 
     async def take(self, keyspace: str, ttl_ms: int) -> str:
         deadline = time.monotonic() + PATIENCE_SECONDS
+        path = _snapshot_path(keyspace, ttl_ms) + ("&archive=true" if self._takes_cuts else "")
         while True:
             try:
-                return str((await self._rest.change("POST", _snapshot_path(keyspace, ttl_ms)))["snapshot"])
+                return str((await self._rest.change("POST", path))["snapshot"])
             except CommandFailed as failed:
                 if failed.code == "NOT_FOUND" or await needs_upgrade(self._rest, failed, Feature.HISTORY):
                     raise Unavailable("snapshots need version 0.3 on every node") from None
