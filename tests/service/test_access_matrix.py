@@ -26,7 +26,7 @@ MONITORED = ("status", "members", "members/{name}/drain", "shards", "operators",
 MONITORED += ("hosts/{name}/drain",)
 ALLOWED = {  # any other route is for admins
     **{f"GET /{path}": EVERYONE for path in ("", "healthz", "readyz")},
-    **{f"GET /v1/{path}": KNOWN for path in ("stream", "routes", "keyspaces", "whoami", "limits")},
+    **{f"GET /v1/{path}": KNOWN for path in ("stream", "routes", "keyspaces", "whoami", "limits", "ancestors")},
     **{f"GET /v1/{path}": ADMINS | {"monitor"} for path in MONITORED},
     "GET /metrics": ADMINS | {"monitor"},
     "GET /openapi.json": KNOWN,
