@@ -1,4 +1,4 @@
-"""Bugs that make an archived cut differ from the keyspace."""
+"""Bugs that make an archived cut differ from the keyspace, or an archive seem better than it is."""
 
 from __future__ import annotations
 
@@ -7,9 +7,26 @@ from dataclasses import replace
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Constant, Edit
 
+_IMPATIENT = Constant("jepsen.workloads.archive:PATIENCE_SECONDS", 8.0)  # enough for a cluster without faults
 _BUSY = Store(
-    "archive", (), {"nodes": 3, "shards": 3, "fault_seconds": 4.0, "latency_seconds": (0.005, 0.02), "loss": 0.0}
+    "archive",
+    (),
+    {"nodes": 3, "shards": 3, "fault_seconds": 4.0, "latency_seconds": (0.005, 0.02), "loss": 0.0},
+    (_IMPATIENT,),
 )
+
+
+def _with_only(fault: str) -> Store:
+    """Puts and one kind of fault. No chain is merged, because a merge notices lost files too."""
+    ground = (
+        _IMPATIENT,
+        Constant("jepsen.workloads.archive:SHARES", {"put": 5, fault: 1}),
+        Constant("jepsen.workloads.archive_followers:DAMAGED_FILES_MAX", (4,)),
+        Constant("jepsen.workloads.archive_followers:INCREMENTS_MAX", (3_000,)),
+        Constant("jepsen.workloads.archive_followers:RETAIN_SECONDS", (3_600.0,)),
+    )
+    return Store("archive", (), {"nodes": 3, "shards": 1, "fault_seconds": 2.0, "loss": 0.0}, ground)
+
 
 BUGS = (
     Bug(
@@ -51,5 +68,30 @@ BUGS = (
             ),
         ),
         world=_BUSY,
+    ),
+    Bug(
+        name="any-cluster-is-related",
+        says="The follower of an unrelated cluster continues an archive, and so hides its cuts.",
+        seen="kvstore 0.4.0",
+        patches=(Edit("kvstore.archive.ownership:is_related", "return not", "return True or not"),),
+        world=_with_only("intrude"),
+    ),
+    Bug(
+        name="chain-not-checked",
+        says="A running follower never checks its chain, so it adds increments to one that has lost a file.",
+        seen="kvstore 0.4.0",
+        patches=(
+            Edit("kvstore.archive.follower:Follower.run", "tasks.spawn(self._keep_checking(LIST_INTERVALS, None))", ""),
+        ),
+        world=_with_only("damage"),
+    ),
+    Bug(
+        name="listing-skips-increments",
+        says="The listing checks only each chain's base, and calls the cuts after a lost increment restorable.",
+        seen="classic",
+        patches=(
+            Edit("kvstore.archive.view:ArchiveView.check", "on_read is None and span.last not in numbers", "True"),
+        ),
+        world=_with_only("damage"),
     ),
 )

@@ -1,7 +1,8 @@
 """Transfers, puts, deletes, TTL changes and leases, archived by followers that are killed and whose bucket fails.
 
-The faults of followers and bucket are operations, so that the shrinker can remove them. archive_followers.py runs the
-followers, and archive_check.py describes the result.
+Files are lost or damaged, followers' clocks jump, other clusters are given the same bucket, and cuts are requested.
+These faults are operations, so that the shrinker can remove them. archive_followers.py runs the followers,
+archive_reader.py reads what they store, and archive_check.py describes the result.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import msgspec
 from jepsen.checker.history import History
 from jepsen.workloads.archive_check import ACCOUNT, BALANCE, Drained, Grant, Row, Write, check_archive, drains
 from jepsen.workloads.archive_followers import Followers
+from jepsen.workloads.archive_reader import Reader
 from jepsen.workloads.base import Judgement, NotDone
 from jepsen.workloads.cross_shard import SLOTS, CrossShard
 from jepsen.workloads.recorder import Answer, Op
@@ -27,6 +29,7 @@ from kvstore.client import Client, Transaction
 SHARES = {
     "transfer": 30, "put": 20, "delete": 7, "clear": 1, "set_ttl": 22, "lease": 5, "revoke": 3,
     "kill": 1.5, "second": 1, "fail_bucket": 2, "unpin": 0.5,
+    "damage": 2.5, "jump_clock": 1.5, "intrude": 1.5, "replace_cluster": 0.5, "cut": 1.5, "terminate": 1,
 }  # fmt: skip
 KEYS_PER_SLOT = 2
 LONG_TTL_SECONDS = 600.0
@@ -56,9 +59,10 @@ class Archiving(OverRest, CrossShard):
             await client.put(self.slot(slot) + ACCOUNT, str(BALANCE))
         self._founders = list(self.endpoints)
         scanner = await self.exits.enter_async_context(self.connect())
-        self._followers = Followers(self.rng, self.clock, scanner, self._new_rest, self.rng.choice(self.intervals))
+        self._reader = reader = Reader(self.clock, scanner)
+        self._followers = Followers(self.rng, self.clock, reader, self._new_rest, self.rng.choice(self.intervals))
         self._following = self.in_background(self._followers.run())
-        await self._until(lambda: bool(self._followers.cuts))
+        await self._until(lambda: bool(reader.cuts))
 
     def _new_rest(self) -> Rest:
         addresses = self.rng.sample(self.endpoints, len(self.endpoints))
@@ -84,6 +88,8 @@ class Archiving(OverRest, CrossShard):
                 return Op(kind, f"{self.slot(rng.randrange(SLOTS))}/key")
             case "lease":
                 return Op(kind, None, [str(self._count), rng.choice(LEASE_SECONDS), self._key(), self._key()])
+            case "cut" | "terminate":
+                return Op(kind, f"{self.slot(rng.randrange(SLOTS))}/request{self._count}")
         return Op(kind)
 
     def final(self) -> Sequence[Op]:
@@ -105,6 +111,12 @@ class Archiving(OverRest, CrossShard):
                 await self._lease(client, *op.value)
             case "revoke":
                 await self._revoke(client)
+            case "cut":
+                await self._put(client, op.key, "marker", None)
+                self._followers.request_cut(op.key)
+            case "terminate":
+                await self._put(client, op.key, "marker", None)
+                self._followers.terminate(op.key)
             case "drain":
                 return await self._drain(client)
             case fault:
@@ -158,17 +170,18 @@ class Archiving(OverRest, CrossShard):
 
     async def _drain(self, client: Client) -> Answer:
         """Once the faults are over, each kind of change must be archived without the help of a later one."""
-        followers, key = self._followers, f"{self.name}/last"
+        followers, reader, key = self._followers, self._reader, f"{self.name}/last"
         followers.heal()
-        if self.endpoints != self._founders:  # a follower knows only the nodes that it was started with
+        # A follower knows only the nodes that it was started with, and reads its chain's pieces soon after its start.
+        if self.endpoints != self._founders or followers.has_altered_piece:
             await followers.second()
 
         def archived() -> Row | None:
-            return next((row for cut in followers.cuts[-1:] for row in cut.rows if row.key == key), None)
+            return next((row for cut in reader.cuts[-1:] for row in cut.rows if row.key == key), None)
 
         async def expect(change: str, done: Callable[[], bool]) -> None:
             if not await self._until(done):
-                followers.problems.append(f"a {change} was not archived within {PATIENCE_SECONDS:g} s")
+                reader.problems.append(f"a {change} was not archived within {PATIENCE_SECONDS:g} s")
 
         await self._put(client, key, value := f"{self.clock():.6f}", LONG_TTL_SECONDS)
         await expect("put", lambda: (row := archived()) is not None and row.value == value)
@@ -177,11 +190,13 @@ class Archiving(OverRest, CrossShard):
         await client.delete(key)
         await expect("delete", lambda: archived() is None)
         with suppress(TimeoutError):
-            await asyncio.wait_for(followers.wait_scanned(), PATIENCE_SECONDS)
+            await asyncio.wait_for(reader.wait_scanned(), PATIENCE_SECONDS)
         self._following.cancel()
         await asyncio.wait([self._following])
-        cuts = followers.finish()
-        return msgspec.to_builtins(Drained(cuts, self._writes, self._grants, followers.problems))
+        cuts, counts = reader.finish(), [*followers.counts.items(), ("damaged", len(reader.damaged))]
+        return msgspec.to_builtins(
+            Drained(cuts, self._writes, self._grants, reader.problems, reader.labels, reader.requested, counts)
+        )
 
     async def _until(self, done: Callable[[], bool]) -> bool:
         deadline = self.clock() + PATIENCE_SECONDS
@@ -196,4 +211,6 @@ class Archiving(OverRest, CrossShard):
             "increments": sum(cut.kind == "increment" for cut in cuts),
             "compared": sum(cut.snapshot is not None for cut in cuts),
         }
+        for drained in drains(history):
+            numbers |= dict(drained.counts, requested=len({one.marker for one in drained.requested}))
         return self.told(history, list(check_archive(history)), numbers)

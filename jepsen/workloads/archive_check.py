@@ -21,6 +21,7 @@ from jepsen.workloads.cross_shard import SLOTS
 ACCOUNT = "/account"
 BALANCE = 100
 COMPARED_MIN = 3
+LABEL_ERROR_SECONDS = 0.1  # labels that would be equal are a millisecond apart
 
 
 class Row(msgspec.Struct, array_like=True):
@@ -61,11 +62,30 @@ class Grant(msgspec.Struct, array_like=True):
     revoked: float | None = None
 
 
+class Label(msgspec.Struct, array_like=True):
+    """A cut's Unix time, and the bounds that follow from all the times that nodes had told until it was stored."""
+
+    number: int
+    time: float
+    earliest: float
+    latest: float
+
+
+class Requested(msgspec.Struct, array_like=True):
+    """What a restore found when a cut on request had returned. The cut's times are those of the request."""
+
+    marker: str  # a key that was written just before, and is never deleted
+    cut: Cut
+
+
 class Drained(msgspec.Struct, array_like=True):
     cuts: list[Cut]
     writes: list[Write]
     leases: list[Grant]
     problems: list[str]
+    labels: list[Label] = []
+    requested: list[Requested] = []
+    counts: list[tuple[str, int]] = []  # for the report
 
 
 def drains(history: History) -> list[Drained]:
@@ -87,9 +107,21 @@ def violations(drained: Drained) -> Iterator[str]:
     for cut in drained.cuts:
         found = (*_total(cut), *_differences(cut), *_unexplained(cut, by_key), *_wrong_leases(cut, drained.leases))
         yield from (f"cut {cut.number} ({cut.kind}) {text}" for text in found[:1])
+    for request in drained.requested:
+        found = (*_lacking(request), *_unexplained(request.cut, by_key), *_wrong_leases(request.cut, drained.leases))
+        yield from (f"after a cut on request, cut {request.cut.number} {text}" for text in found[:1])
+    for label in drained.labels:
+        if not label.earliest - LABEL_ERROR_SECONDS <= label.time <= label.latest + LABEL_ERROR_SECONDS:
+            times = f"from {label.earliest:.3f} to {label.latest:.3f}"
+            yield f"cut {label.number} has the time {label.time:.3f}, but the cluster's was {times}"
     yield from drained.problems
     if (compared := sum(cut.snapshot is not None for cut in drained.cuts)) < COMPARED_MIN:
         yield f"only {compared} cuts could be compared with their snapshots"
+
+
+def _lacking(request: Requested) -> Iterator[str]:
+    if all(row.key != request.marker for row in request.cut.rows):
+        yield f"lacks {request.marker}, which was written before"
 
 
 def _total(cut: Cut) -> Iterator[str]:

@@ -1,6 +1,4 @@
-"""Runs production followers on one bucket, harms them, and reads every cut that they store.
-
-A cut is read through the production merge when its manifest appears, and again at the end unless it was pruned.
+"""Runs production followers on one bucket, and harms them and its files. archive_reader.py reads what they store.
 
 Invariant: a killed follower reaches neither the cluster nor the bucket, so its cleanup has no effect.
 Invariant: each snapshot is scanned before a follower can release it.
@@ -10,35 +8,41 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import TypeVar
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
 
-from jepsen.workloads.archive_check import Cut, Row
-from jepsen.workloads.failing_bucket import FailingBucket
-from kvstore.archive import cuts, merge
-from kvstore.archive.catalog import Archive, NotRestorable
+from jepsen.workloads.archive_reader import Reader
+from jepsen.workloads.failing_bucket import FailingBucket, damage_a_file
+from jepsen.workloads.other_cluster import OtherCluster
+from kvstore.archive import merge
+from kvstore.archive.catalog import NotRestorable
+from kvstore.archive.cluster import Survey
+from kvstore.archive.cuts import HISTORIES
 from kvstore.archive.follower import Follower, Options
-from kvstore.archive.ownership import Superseded
-from kvstore.archive.verify import verify
-from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import MemoryStore
-from kvstore.base.errors import Compacted, KVError, Unavailable
+from kvstore.archive.histories import adopted_id, history_at
+from kvstore.archive.ownership import ForeignArchive, Refused, Superseded
+from kvstore.archive.view import ArchiveView
+from kvstore.backup.fetch import PieceRequest
+from kvstore.backup.frames import BackupDamaged, Frame
+from kvstore.backup.store import StoreError
+from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.rest import Rest
-from kvstore.client import Client
-from kvstore.client.snapshot import Pages
-from kvstore.operations.snapshots import SnapshotToken
 
 T = TypeVar("T")
 
-START, END = b"archive/", b"archive0"
 RETAIN_SECONDS = (3.0, 3_600.0)
 INCREMENTS_MAX = (3, 12)
+DAMAGED_FILES_MAX = (0, 1, 4)  # runs without damage are checked more strictly
 PRUNE_SECONDS = 1.0
 BUCKET_SECONDS_MAX = 0.01  # the latency of a call
 HARM_SECONDS = (0.2, 1.5)  # how long a follower stalls, or the bucket fails
+LAST_CUT_SECONDS = 4.0
+YEAR_MS = 365 * 86_400_000
+CLOCK_OFFSETS_MS = (0, -1_000, 1_000, -YEAR_MS, YEAR_MS)
 CALLS_BEFORE_KILL_MAX = 12
 PAUSE_SECONDS = 0.2
 
@@ -48,15 +52,13 @@ class Followers:
         self,
         rng: random.Random,
         clock: Callable[[], float],
-        client: Client,
+        reader: Reader,
         new_rest: Callable[[], Rest],
         interval: float,
     ) -> None:
         self.rng = rng
         self.clock = clock
-        self.cuts: list[Cut] = []  # as they were stored
-        self.problems: list[str] = []
-        self.store = MemoryStore()
+        self.reader = reader
         self.new_rest = new_rest
         self.options = Options(
             interval=interval,
@@ -65,46 +67,74 @@ class Followers:
             increments_max=rng.choice(INCREMENTS_MAX),
             prune_seconds=PRUNE_SECONDS,
         )
-        self._client = client
-        self._processes: list[_Process] = []
-        self._taken: dict[str, tuple[float, float, asyncio.Task[list[Row] | None]]] = {}  # by snapshot token
-        self._read: list[tuple[Cut, str]] = []  # with its token
-        self._failing = 0.0, 0.0  # until when, and the share of calls
+        self.counts: Counter[str] = Counter()  # of the outcomes that a run may lack
         self.has_rivals = False  # whether two have run at once
+        self.has_altered_piece = False  # a running follower looks for those only daily
+        self._damaged_max = rng.choice(DAMAGED_FILES_MAX)
+        self._followers: list[_Following] = []
+        self._visitors: list[_Process] = []  # they end by themselves
+        self._failing = 0.0, 0.0  # until when, and the share of calls
 
     async def run(self) -> None:
         """Keep a follower running, until cancelled."""
         try:
             while True:
-                if all(one.task.done() for one in self._processes):
-                    self._processes.append(_Process(self))
+                if all(one.task.done() for one in self._followers):
+                    self._followers.append(_Following(self))
                 await asyncio.sleep(PAUSE_SECONDS)
         finally:
-            for process in self._processes:
+            processes = [*self._followers, *self._visitors]
+            for process in processes:
                 process.kill()
-            await asyncio.wait([one.task for one in self._processes])
-            for _, _, scan in self._taken.values():
-                scan.cancel()
+            await asyncio.wait([one.task for one in processes])
+            self.reader.stop_scanning()
+
+    # -- requests; `marker` is a key that was just written
+
+    def request_cut(self, marker: str) -> None:
+        self._visitors.append(_Guest(self, marker))
+
+    def terminate(self, marker: str) -> None:
+        """SIGTERM: the follower takes a last cut."""
+        if not (stop := self._followers[-1].stop).done():
+            stop.set_result(marker)
 
     # -- faults
 
     async def kill(self) -> None:
-        self._processes[-1].calls_left = self.rng.randint(0, CALLS_BEFORE_KILL_MAX)
+        self._followers[-1].calls_left = self.rng.randint(0, CALLS_BEFORE_KILL_MAX)
 
     async def second(self) -> None:
         """The first follower stalls in a call to the bucket, and later goes on as if it still owned the archive."""
-        self._processes[-1].stall_seconds = self.rng.choice((0.0, self.rng.uniform(*HARM_SECONDS)))
+        self._followers[-1].stall_seconds = self.rng.choice((0.0, self.rng.uniform(*HARM_SECONDS)))
         self.has_rivals = True
-        self._processes.append(_Process(self))
+        self._followers.append(_Following(self))
+
+    async def jump_clock(self) -> None:
+        self._followers[-1].offset_ms = self.rng.choice(CLOCK_OFFSETS_MS)
+
+    async def replace_cluster(self) -> None:
+        """The follower's addresses now lead to an empty cluster. Its successor reaches the original again."""
+        follower = self._followers[-1]
+        follower.replacement = follower.replacement or OtherCluster(self.rng, [], follower.wall_ms)
+
+    async def intrude(self) -> None:
+        self._visitors.append(_Intruder(self))
 
     async def fail_bucket(self) -> None:
         self._failing = self.clock() + self.rng.uniform(*HARM_SECONDS), self.rng.choice((0.1, 0.3, 1.0))
 
+    async def damage(self) -> None:
+        reader = self.reader
+        if len(reader.damaged) < self._damaged_max:
+            reader.damaged.append(name := damage_a_file(reader.store, self.rng))
+            self.has_altered_piece |= name.startswith("pieces/") and name in reader.store.files
+            reader.check_listing()  # before the follower reacts
+
     async def unpin(self) -> None:
         """As if the newest cut's pin had expired."""
-        if self._read:
-            token = self._read[-1][1]
-            await self.scanned(token)
+        if token := self.reader.newest_token:
+            await self.reader.scanned(token)
             async with self.new_rest() as rest, RestCluster(rest) as cluster:
                 await cluster.renew(DEFAULT_KEYSPACE_NAME, token, 0)
 
@@ -114,99 +144,23 @@ class Followers:
 
     def heal(self) -> None:
         self._failing = 0.0, 0.0
-        for process in self._processes:
+        for process in self._followers:
             process.calls_left = None
-
-    # -- snapshots
-
-    def on_taken(self, token: str, sent: float) -> None:
-        self._taken[token] = sent, self.clock(), asyncio.create_task(self._scan(token))
-
-    async def scanned(self, token: str) -> None:
-        if token in self._taken:
-            await asyncio.wait([self._taken[token][2]])
-
-    async def _scan(self, token: str) -> list[Row] | None:
-        submitter = self._client._opened()  # the client has no public way to join a snapshot
-        decoded = SnapshotToken.decode(token)
-        while True:
-            with suppress(KVError):
-                pages, rows = Pages(submitter, lambda: decoded, start=START, end=END, lifetimes=True), []
-                try:
-                    while pages.more:
-                        page = await pages.read()
-                        for item, (ttl_ms, lease) in zip(page.items, page.lifetimes, strict=True):
-                            revisions = item.mod_revision, item.create_revision, item.version
-                            rows.append(Row(item.key.decode(), item.value.decode(), *revisions, ttl_ms > 0, lease))
-                except Compacted:
-                    return None
-                return rows
-            await asyncio.sleep(PAUSE_SECONDS)
-
-    # -- the archive
-
-    def on_commit(self, name: str) -> None:
-        found = cuts.NUMBERED.fullmatch(name)
-        if found and name.startswith(("cuts/", "bases/")) and found["series"] != cuts.CLUSTER:
-            cut = self._read_cut(found["series"], int(found["number"]))
-            if cut is not None and name.startswith("cuts/"):
-                self.cuts.append(cut)
-
-    def _read_cut(self, series_id: str, number: int) -> Cut | None:
-        archive = Archive(self.store)
-        with self._reporting(f"cut {number}"):
-            if number < (series := archive.series(series_id)).floor:  # a superseded follower may write there
-                return None
-            chain = archive.chain(series, number)
-            rows = []
-            for key, record, ttl_ms, lease in merge.records(archive, chain, START, END):
-                revisions = record.mod_revision, record.create_revision, record.version
-                rows.append(Row(key.decode(), record.value.decode(), *revisions, ttl_ms > 0, lease))
-            leases = sorted(one.id for one in merge.leases(archive, chain))
-            sent, received, _ = self._taken[chain[-1].snapshot]
-            cut = Cut(number, chain[-1].kind, sent, received, rows, leases, None)
-            if (cut, chain[-1].snapshot) not in self._read:
-                self._read.append((cut, chain[-1].snapshot))
-            return cut
-        return None
-
-    @contextmanager
-    def _reporting(self, subject: str) -> Iterator[None]:
-        try:
-            yield
-        except (BackupDamaged, NotRestorable) as error:
-            self.problems.append(f"{subject} cannot be read: {error}")
-
-    async def wait_scanned(self) -> None:
-        for token in list(self._taken):
-            await self.scanned(token)
-
-    def finish(self) -> list[Cut]:
-        """Check the whole archive once `run` has ended, and return every different reading of a cut."""
-        archive = Archive(self.store)
-        with self._reporting("the archive"):
-            self.problems += verify(archive).problems
-            for span in archive.spans():
-                for number in range(span.first, span.last + 1):
-                    self._read_cut(span.keyspace.series, number)
-        tokens: dict[int, str] = {}
-        for cut, token in self._read:
-            if tokens.setdefault(cut.number, token) != token:
-                self.problems.append(f"the archive forked: two snapshots were stored as cut {cut.number}")
-            scan = self._taken[token][2]
-            cut.snapshot = scan.result() if scan.done() and not scan.cancelled() else None
-        return [cut for cut, _ in self._read]
+        for visitor in self._visitors:
+            visitor.kill()
 
 
 class _Process:
-    """One follower, from its start until it is killed or superseded."""
+    """One command, with its own clock and its own view of the bucket. `_work` raises only what is a problem."""
 
     def __init__(self, owner: Followers) -> None:
         self._owner = owner
+        self._reader = owner.reader
         self.dead = False
         self.calls_left: int | None = None  # to the bucket, before it is killed
         self.stall_seconds = 0.0
-        self._skew_ms = owner.rng.choice((0, 0, -1_000, 1_000))
+        self.offset_ms = owner.rng.choice(CLOCK_OFFSETS_MS)
+        self.replacement: OtherCluster | None = None
         self.task = asyncio.create_task(self._run())
 
     def kill(self) -> None:
@@ -214,15 +168,23 @@ class _Process:
         self.task.cancel()
 
     async def _run(self) -> None:
-        owner = self._owner
-        bucket = FailingBucket(owner.store, self._bucket_fails, owner.on_commit)
-        rng = random.Random(owner.rng.random())
         try:
-            async with owner.new_rest() as rest, _ObservedCluster(rest, owner, self) as cluster:
-                await Follower(cluster, bucket, owner.options, clock=self, rng=rng, blocking=self._blocking).run()
+            await self._work()
         except Exception as error:
-            if not self.dead and not (isinstance(error, Superseded) and owner.has_rivals):
-                owner.problems.append(f"a follower exited: {error!r}")
+            if not self.dead:
+                self._reader.problems.append(f"a follower exited: {error!r}")
+
+    async def _work(self) -> None:
+        raise NotImplementedError
+
+    def _follower(self, cluster: OtherCluster | _ObservedCluster, options: Options) -> Follower:
+        bucket = FailingBucket(self._reader.store, self._bucket_fails, self._on_change)
+        rng = random.Random(self._owner.rng.random())
+        return Follower(cluster, bucket, options, clock=self, rng=rng, blocking=self._blocking)
+
+    def _on_change(self, name: str) -> None:
+        if name in self._reader.store.files:
+            self._reader.on_commit(name)
 
     def _bucket_fails(self) -> bool:
         if self.calls_left is not None and not self.dead:
@@ -236,8 +198,16 @@ class _Process:
         await asyncio.sleep(stall + self._owner.rng.uniform(0, BUCKET_SECONDS_MAX))
         return call()
 
+    async def _on_request(self, follower: Follower, work: Awaitable[object], marker: str, known_damage: int) -> None:
+        """The request may fail. If not, it vouches for the newest cut, despite the first `known_damage` files."""
+        sent = self._owner.clock()
+        with suppress(KVError, StoreError, BackupDamaged, TimeoutError):
+            await work
+            excused = len(self._reader.damaged) > known_damage
+            self._reader.on_request_done(marker, sent, follower.latest_ms, excused=excused)
+
     def wall_ms(self) -> int:
-        return 1_700_000_000_000 + self.boot_ms() + self._skew_ms
+        return 1_700_000_000_000 + self.boot_ms() + self.offset_ms
 
     def boot_ms(self) -> int:
         return int(self.perf() * 1_000)
@@ -246,24 +216,126 @@ class _Process:
         return self._owner.clock()
 
 
+class _Following(_Process):
+    """`kvctl archive follow`, until it is killed, stopped, superseded or refused."""
+
+    def __init__(self, owner: Followers) -> None:
+        super().__init__(owner)
+        self.stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def _work(self) -> None:
+        owner = self._owner
+        try:
+            async with owner.new_rest() as rest, _ObservedCluster(rest, self._reader, self) as cluster:
+                await self._follow(self._follower(cluster, owner.options))
+        except Superseded:
+            if not owner.has_rivals:
+                raise
+        except ForeignArchive:
+            if self.replacement is None:
+                raise
+            owner.counts["refused"] += 1
+
+    async def _follow(self, follower: Follower) -> None:
+        running = asyncio.create_task(follower.run())
+        try:
+            await asyncio.wait([running, self.stop], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+            if not running.cancelled():
+                running.result()
+        if follower.is_started:
+            last_cut = asyncio.wait_for(follower.catch_up(), LAST_CUT_SECONDS)
+            await self._on_request(follower, last_cut, self.stop.result(), 0)
+
+
+class _Guest(_Process):
+    """`kvctl archive cut`."""
+
+    def __init__(self, owner: Followers, marker: str) -> None:
+        super().__init__(owner)
+        self._marker = marker
+
+    async def _work(self) -> None:
+        async with self._owner.new_rest() as rest, _ObservedCluster(rest, self._reader, self) as cluster:
+            follower = self._follower(cluster, Options())
+            work = follower.cut(base=self._owner.rng.random() < 0.25)
+            await self._on_request(follower, work, self._marker, len(self._reader.damaged))
+
+
+class _Intruder(_Process):
+    """The follower of a staging cluster or of an empty replacement. Its retention would expire every cut."""
+
+    def __init__(self, owner: Followers) -> None:
+        super().__init__(owner)
+        self._cluster = OtherCluster(owner.rng, owner.rng.choice(([], [b"archive/staging"])), self.wall_ms)
+        self._adopts = owner.rng.random() < 0.5
+        self._history = adopted_id(self._cluster.keyspace.cluster)
+
+    def _on_change(self, name: str) -> None:
+        if not (self._adopts and name.startswith(f"{HISTORIES}{self._history}/")):
+            self._reader.problems.append(f"the follower of another cluster changed {name}")
+
+    async def _work(self) -> None:
+        options = Options(interval=self._owner.options.interval, retain=0.001, adopt=self._adopts)
+        follower = self._follower(self._cluster, options)
+        try:
+            await follower.start()
+            await follower.catch_up()
+            await follower.maintain()
+            self._require_own_keys()
+            self._owner.counts["adopted"] += 1
+        except StoreError:
+            pass
+        except (Refused, BackupDamaged, NotRestorable) as error:
+            if isinstance(error, ForeignArchive) and not self._adopts:
+                self._owner.counts["refused"] += 1
+            elif not self._reader.damaged:
+                raise
+
+    def _require_own_keys(self) -> None:
+        archive = ArchiveView(history_at(self._reader.store, self._history))
+        keys = [row.key for row in merge.records(archive, archive.resolve(DEFAULT_KEYSPACE_NAME))]
+        if keys != self._cluster.keys:
+            self._reader.problems.append(f"an adopted history restores {keys}, not {self._cluster.keys}")
+
+
 class _ObservedCluster(RestCluster):
-    def __init__(self, rest: Rest, owner: Followers, process: _Process) -> None:
+    """Reports snapshots and times to the reader, and leads to the process's replacement once it has one."""
+
+    def __init__(self, rest: Rest, reader: Reader, process: _Process) -> None:
         super().__init__(rest)
-        self._owner = owner
+        self._observer = reader
         self._process = process
 
     def _require_life(self) -> None:
         if self._process.dead:
             raise Unavailable("the follower was killed")
 
+    def _timed(self, answer: dict[str, Any]) -> dict[str, Any]:
+        self._observer.on_time(answer["time_ms"])
+        return super()._timed(answer)
+
+    async def survey(self) -> Survey:
+        return await (self._process.replacement or super()).survey()
+
     async def take(self, keyspace: str, ttl_ms: int) -> str:
         self._require_life()
-        sent = self._owner.clock()
-        self._owner.on_taken(token := await super().take(keyspace, ttl_ms), sent)
+        if self._process.replacement:
+            return await self._process.replacement.take(keyspace, ttl_ms)
+        sent = self._process.perf()
+        self._observer.on_taken(token := await super().take(keyspace, ttl_ms), sent)
         return token
 
     async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
         self._require_life()
         if not ttl_ms:
-            await self._owner.scanned(snapshot)
-        await super().renew(keyspace, snapshot, ttl_ms)
+            await self._observer.scanned(snapshot)
+        await (self._process.replacement or super()).renew(keyspace, snapshot, ttl_ms)
+
+    async def changed(self, keyspace: str, snapshot: str) -> bool:
+        return await (self._process.replacement or super()).changed(keyspace, snapshot)
+
+    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+        return (self._process.replacement or super()).read(request)

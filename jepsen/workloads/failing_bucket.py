@@ -1,19 +1,39 @@
-"""An archive's store in memory, as one follower sees it: calls fail, and writes may succeed but report a failure."""
+"""An archive's store in memory, as one follower sees it: calls fail, and writes may succeed but report a failure.
+
+`damage_a_file` harms what it holds.
+"""
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator
 from typing import Self
 
-from kvstore.backup.store import ABANDONED_SECONDS, Store, StoreError, Upload
+from kvstore.archive.cuts import HISTORIES
+from kvstore.backup.store import ABANDONED_SECONDS, MemoryStore, Store, StoreError, Upload
+
+
+def damage_a_file(store: MemoryStore, rng: random.Random) -> str:
+    """Remove, truncate or alter a file, and return its name. Each folder is as likely, and in it the newest files."""
+    folders: dict[str, list[str]] = {}
+    for name in store.list():
+        if not name.startswith(HISTORIES):  # an adopted history without any manifest keeps all followers from starting
+            folders.setdefault(name.rpartition("/")[0], []).append(name)
+    names = rng.choice(list(folders.values()))
+    name = rng.choice(rng.choice((names, names[-3:])))
+    data = store.files.pop(name)
+    if data and rng.random() < 0.5:
+        at = rng.randrange(len(data))
+        store.files[name] = data[:at] + rng.choice((b"", bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]))
+    return name
 
 
 class FailingBucket:
-    def __init__(self, store: Store, fails: Callable[[], bool], on_commit: Callable[[str], None]) -> None:
-        """`fails` is asked before each call, and again after each change."""
+    def __init__(self, store: Store, fails: Callable[[], bool], on_change: Callable[[str], None]) -> None:
+        """`fails` is asked before each call and after each change. `on_change` gets each name written or deleted."""
         self._store = store
         self._fails = fails
-        self.on_commit = on_commit
+        self.on_change = on_change
 
     def attempt(self) -> None:
         if self._fails():
@@ -37,6 +57,7 @@ class FailingBucket:
     def delete(self, name: str) -> None:
         self.attempt()
         self._store.delete(name)
+        self.on_change(name)
         self.attempt()
 
     def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
@@ -63,5 +84,5 @@ class _FailingUpload:
     def commit(self) -> None:
         self._bucket.attempt()
         self._upload.commit()
-        self._bucket.on_commit(self._name)
+        self._bucket.on_change(self._name)
         self._bucket.attempt()
