@@ -65,9 +65,8 @@ class Audit:
                 for piece in source.pieces:
                     self._check(piece, stored)
                 earlier = cut
-            for number in series.missing:
-                if number in numbers:
-                    archive.cut(series.id, number)
+            for number in archive.missing(series.id, numbers) if base_only else ():
+                archive.cut(series.id, number)
         except (BackupDamaged, KeyMissing, NotEncrypted) as error:
             return Loss(number, numbers[-1], str(error), self._time_before(number))
         return None

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import filterfalse, islice
 from typing import Final
 
 from kvstore.archive import cuts
@@ -27,7 +26,6 @@ from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.base.times import format_ms
 
 IDLE_READS_MAX: Final = 5  # a follower may replace the record between listing and reading
-MISSING_MAX: Final = 10_000
 SKIPPED_MAX: Final = 100  # consecutive damaged manifests
 
 Chain = tuple[Cut, ...]
@@ -50,7 +48,6 @@ class Series:
     floor: int  # the first number that has not been pruned
     last: int  # below `floor` if the series is empty
     merged: tuple[int, ...]  # the numbers that have a merged base, ascending
-    missing: tuple[int, ...] = ()  # the numbers that have no manifest, ascending
 
     @property
     def numbers(self) -> range:
@@ -106,16 +103,24 @@ class Archive:
 
     def series(self, series: str) -> Series:
         # In this order, whatever a concurrent prune hides from the first listings is below the floor.
-        merged, numbers, floor = self._numbers("bases", series), self._numbers("cuts", series), self.floor(series)
+        merged = self._numbers("bases", series)
+        numbers, floor = self._numbers("cuts", series, max(merged, default=0)), self.floor(series)
         last = max(numbers + merged + [floor - 1])
-        missing = islice(filterfalse(set(numbers).__contains__, range(floor, last + 1)), MISSING_MAX)
-        return Series(series, floor, last, tuple(number for number in merged if number >= floor), tuple(missing))
+        return Series(series, floor, last, tuple(number for number in merged if number >= floor))
+
+    def missing(self, series: str, numbers: range) -> Iterator[int]:
+        """Those of the numbers that have no manifest."""
+        stored = set(
+            self.store.list(f"cuts/{series}/", *(cuts.cut_name(series, one) for one in (numbers.start, numbers.stop)))
+        )
+        return (number for number in numbers if cuts.cut_name(series, number) not in stored)
 
     def floor(self, series: str) -> int:
         return max([1, *self._numbers("pruned", series)])
 
-    def _numbers(self, folder: str, series: str) -> list[int]:
-        found = map(cuts.NUMBERED.fullmatch, self.store.list(f"{folder}/{series}/"))
+    def _numbers(self, folder: str, series: str, first: int = 0) -> list[int]:
+        prefix = f"{folder}/{series}/"
+        found = map(cuts.NUMBERED.fullmatch, self.store.list(prefix, f"{prefix}{first:012}" if first else ""))
         return [int(match["number"]) for match in found if match]
 
     def cut(self, series: str, number: int, *, merged: bool = False) -> Cut:

@@ -9,6 +9,7 @@ Invariant: a piece above the floor is deleted only if the manifest with its numb
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -23,6 +24,7 @@ from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, Store, StoreError, put
 
 DELETED = "the keyspace was deleted"
+LISTED_CUTS = 1_000  # the names of this many cuts' pieces are in memory at once
 
 
 @dataclass(slots=True)
@@ -64,7 +66,8 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     series, store = archive.series(series_id), archive.store
     newest = next(archive.bases(series)).number
     # An interrupted merge is repeated at the same cut, because only a manifest there makes its pieces orphans.
-    interrupted = [number for number, merged in _pieces(store, series_id, range(newest + 1, series.last + 1)) if merged]
+    later = _pieces(store, series_id, range(newest + 1, series.last + 1))
+    interrupted = [number for (number, merged), _ in later if merged]
     chain = archive.chain(series, min(interrupted, default=series.last))
     if len(chain) == 1:
         return None
@@ -158,7 +161,7 @@ def _raise_floor(archive: Archive, series: Series, floor: int, pruned: Pruned) -
 
 
 def _remove_orphans(archive: Archive, series: Series, numbers: range, pruned: Pruned) -> None:
-    for (number, merged), names in _pieces(archive.store, series.id, numbers).items():
+    for (number, merged), names in _pieces(archive.store, series.id, numbers):
         if merged and number not in series.merged:
             continue
         # The files of a single attempt without a failed upload are the manifest's, which then need not be read.
@@ -173,10 +176,11 @@ def _remove_orphans(archive: Archive, series: Series, numbers: range, pruned: Pr
                 pruned.orphans += 1
 
 
-def _pieces(store: Store, series: str, numbers: range) -> dict[tuple[int, bool], list[str]]:
+def _pieces(store: Store, series: str, numbers: range) -> Iterator[tuple[tuple[int, bool], list[str]]]:
     """The stored pieces by number, and by whether they are of a merged base."""
-    found = defaultdict(list)
-    for name in store.list(*cuts.piece_range(series, numbers)):
-        if match := cuts.PIECE.fullmatch(name):
-            found[int(match["number"]), match["attempt"].startswith(cuts.MERGED)].append(name)
-    return found
+    for start in range(0, len(numbers), LISTED_CUTS):
+        found = defaultdict(list)
+        for name in store.list(*cuts.piece_range(series, numbers[start : start + LISTED_CUTS])):
+            if match := cuts.PIECE.fullmatch(name):
+                found[int(match["number"]), match["attempt"].startswith(cuts.MERGED)].append(name)
+        yield from found.items()
