@@ -239,15 +239,20 @@ class _Following(_Process):
     async def _follow(self, follower: Follower) -> None:
         running = asyncio.create_task(follower.run())
         try:
-            await asyncio.wait([running, self.stop], return_when=asyncio.FIRST_COMPLETED)
+            awaited: list[asyncio.Future[Any]] = [running, self.stop]
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         finally:
             running.cancel()
             await asyncio.wait([running])
             if not running.cancelled():
                 running.result()
         if follower.is_started:
-            last_cut = asyncio.wait_for(follower.catch_up(), LAST_CUT_SECONDS)
+            last_cut = asyncio.wait_for(self._last_cut(follower), LAST_CUT_SECONDS)
             await self._on_request(follower, last_cut, self.stop.result(), 0)
+
+    async def _last_cut(self, follower: Follower) -> None:
+        await follower.catch_up()
+        await follower.repair()
 
 
 class _Guest(_Process):
@@ -318,7 +323,8 @@ class _ObservedCluster(RestCluster):
         return super()._timed(answer)
 
     async def survey(self) -> Survey:
-        return await (self._process.replacement or super()).survey()
+        other = self._process.replacement
+        return await (other.survey if other else super().survey)()
 
     async def take(self, keyspace: str, ttl_ms: int) -> str:
         self._require_life()
@@ -332,10 +338,13 @@ class _ObservedCluster(RestCluster):
         self._require_life()
         if not ttl_ms:
             await self._observer.scanned(snapshot)
-        await (self._process.replacement or super()).renew(keyspace, snapshot, ttl_ms)
+        other = self._process.replacement
+        await (other.renew if other else super().renew)(keyspace, snapshot, ttl_ms)
 
     async def changed(self, keyspace: str, snapshot: str) -> bool:
-        return await (self._process.replacement or super()).changed(keyspace, snapshot)
+        other = self._process.replacement
+        return await (other.changed if other else super().changed)(keyspace, snapshot)
 
     def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
-        return (self._process.replacement or super()).read(request)
+        other = self._process.replacement
+        return (other.read if other else super().read)(request)

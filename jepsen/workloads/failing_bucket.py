@@ -17,8 +17,7 @@ def damage_a_file(store: MemoryStore, rng: random.Random) -> str:
     """Remove, truncate or alter a file, and return its name. Each folder is as likely, and in it the newest files."""
     folders: dict[str, list[str]] = {}
     for name in store.list():
-        if not name.startswith(HISTORIES):  # an adopted history without any manifest keeps all followers from starting
-            folders.setdefault(name.rpartition("/")[0], []).append(name)
+        folders.setdefault(HISTORIES if name.startswith(HISTORIES) else name.rpartition("/")[0], []).append(name)
     names = rng.choice(list(folders.values()))
     name = rng.choice(rng.choice((names, names[-3:])))
     data = store.files.pop(name)

@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 BLOCKING_CALLS_MAX = 32
 RENEW_CHECK_SECONDS = 5.0
-SURVEY_SECONDS_MAX = 300.0  # finds the keyspace of a guest's cut before its pin expires
+SURVEY_SECONDS_MAX = 45.0  # each survey leaves a sign of life, well within `ownership.SILENCE_MS_MAX`
 RETRY_SECONDS = 1.0  # doubles, up to the interval
 REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
@@ -103,6 +103,7 @@ class Follower:
         self.is_started = False
         self._prune_error = ""  # of the last attempt
         self._version = ClusterVersion()
+        self._format_kept_until = 0.0  # a follower of release 0.4 stops only if it can read that it was displaced
         self._writers: dict[str, SeriesWriter] = {}  # by series
         self._endings: dict[str, str] = {}  # why a writer's keyspace is gone
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
@@ -157,6 +158,8 @@ class Follower:
                 raise NotFound(f"there is no keyspace {unknown[0]!r}, or you have no grant on it")
             labels = [document.time_ms for document in (newest, idle, *heads) if document is not None]
             shared.latest_ms = max([shared.latest_ms, *labels])
+            if newest and newest.cluster == survey.cluster and now_ms < shared.latest_ms + newest.grace_ms:
+                self._format_kept_until = self._loop.time() + newest.grace_ms / 1_000
             with suppress(AlreadyExists):  # another follower wrote first
                 await self._record_cluster(survey, always=not guest)
                 break
@@ -205,14 +208,25 @@ class Follower:
     async def cut(self, *, base: bool = False) -> list[cuts.Cut]:
         """Like `catch_up`, beside a follower or without one. Reads every file of the returned cuts' chains."""
         await self.start(guest=True)
-        for _ in range(2):  # the second round replaces the chains that the first found damaged
-            await self._cut_with_requests(base=base)
-            base = False
-            for writer in self._writers.values():
-                await self._persist(f"check of {writer.keyspace.name}", partial(writer.check, self._on_read))
-            if not (losses := [writer.loss.reason for writer in self._writers.values() if writer.loss]):
-                return [writer.head for writer in self._writers.values() if writer.head is not None]
-        raise BackupDamaged(losses[0])
+        await self._cut_with_requests(base=base)
+        await self.repair(self._on_read)
+        return [writer.head for writer in self._writers.values() if writer.head is not None]
+
+    async def repair(self, on_read: OnRead | None = None) -> None:
+        """Check each newest chain like `check`, and replace those that are damaged. `run` must not be running."""
+        if await self._find_damage(on_read):
+            await self._cut_with_requests(base=False)
+            if damage := await self._find_damage(on_read):
+                raise BackupDamaged(damage)
+
+    async def _find_damage(self, on_read: OnRead | None) -> str:
+        for writer in self._writers.values():
+            await self._persist(f"check of {writer.keyspace.name}", partial(writer.check, on_read))
+        return self.damage()
+
+    def damage(self) -> str:
+        """Why some keyspace's newest cut cannot be relied on, if that is known."""
+        return next(filter(None, (writer.needs_base for writer in self._writers.values())), "")
 
     async def _cut_with_requests(self, *, base: bool) -> None:
         """A follower would take each number before a base is read, so it is asked to read one too."""
@@ -280,7 +294,9 @@ class Follower:
                 if series not in running:
                     running[series] = tasks.spawn(self._keep_following(series, tasks))
             await asyncio.sleep(min(self._options.interval, SURVEY_SECONDS_MAX))
-            await self._try("cluster", self._survey)
+            if await self._try("cluster", self._survey) and self._options.interval > SURVEY_SECONDS_MAX:
+                self._recorded = {}
+                self._stepped.set()
 
     async def _keep_following(self, series: str, tasks: Tasks) -> None:
         writer = self._writers[series]
@@ -311,7 +327,7 @@ class Follower:
             await asyncio.sleep(gathering)
             self._stepped.clear()
             await self._try("idle keyspaces", self._record_idle)
-            await asyncio.sleep(self._options.interval / 2)
+            await asyncio.sleep(min(self._options.interval, SURVEY_SECONDS_MAX) / 2)
 
     async def _keep_maintaining(self) -> None:
         pause = max(self._options.interval, min(self._options.prune_seconds, self._shared.refresh_ms / 2_000))
@@ -449,9 +465,9 @@ class Follower:
             "only": options.only,
             "cluster": survey.cluster,
         }
-        # A guest keeps the format, because the follower may be of an older release.
         self._version = ClusterVersion(survey.version)
-        if self._version.allows(Feature.LINEAGE) and not (self._claim.guest and newest):
+        is_shared = newest is not None and (self._claim.guest or self._loop.time() < self._format_kept_until)
+        if self._version.allows(Feature.LINEAGE) and not is_shared:  # the other follower may be of an older release
             fields["format"] = cuts.LINEAGE_FORMAT
         if fields["format"] == cuts.LINEAGE_FORMAT:
             fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}

@@ -21,7 +21,11 @@ def histories_in(store: Store) -> dict[str, Store]:
 
 
 def history_at(store: Store, history: str) -> Store:
-    return SubStore(store, f"{HISTORIES}{history}/")
+    return SubStore(store, folder_of(history))
+
+
+def folder_of(history: str) -> str:
+    return "" if history == FIRST else f"{HISTORIES}{history}/"
 
 
 def adopted_id(cluster: str) -> str:

@@ -21,7 +21,7 @@ from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest
-from kvstore.archive.histories import adopted_id, has_files, histories_in, history_at
+from kvstore.archive.histories import FIRST, adopted_id, has_files, histories_in, history_at
 from kvstore.backup.encryption import KeyMismatch, NotEncrypted
 from kvstore.backup.fetch import Blocking
 from kvstore.backup.frames import BackupDamaged
@@ -57,8 +57,10 @@ async def choose_history(
     cluster: Cluster, survey: Survey, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool
 ) -> Store:
     """The history to continue, or an empty one. Raises Refused."""
-    histories = await blocking(partial(_newest_manifests, store))
+    histories, unreadable = await blocking(partial(_newest_manifests, store))
     if not histories:
+        if unreadable:
+            raise next(iter(unreadable.values()))
         if others := await blocking(store.list):
             if await blocking(partial(has_files, store)):  # another follower has just begun
                 return await choose_history(cluster, survey, store, blocking, now_ms=now_ms, adopt=adopt)
@@ -67,11 +69,14 @@ async def choose_history(
     for newest, archive in histories:
         if newest.cluster == survey.cluster:
             return archive.store
+    for history in (FIRST, adopted_id(survey.cluster)):  # these may be this cluster's own
+        if history in unreadable:
+            raise unreadable[history]
     ancestors = await cluster.ancestors()
     problem = f"it belongs to cluster {histories[0][0].cluster}, and this is cluster {survey.cluster}"
     for newest, archive in histories:
         if is_related(newest, survey.cluster, ancestors):
-            if not await _is_followed(archive, newest, blocking, now_ms):
+            if not await is_followed(archive, newest, blocking, now_ms):
                 return archive.store
             problem = f"cluster {newest.cluster} is still being archived there, and this is cluster {survey.cluster}"
     if not adopt:
@@ -84,16 +89,22 @@ def is_related(newest: ClusterManifest, cluster: str, ancestors: list[str]) -> b
     return not set(map(family_of, newest.clusters)).isdisjoint(map(family_of, [cluster, *ancestors]))
 
 
-def _newest_manifests(store: Store) -> list[tuple[ClusterManifest, Archive]]:
-    """Of each history, the latest first."""
-    archives = map(Archive, histories_in(store).values())
-    try:
-        return sorted(((one.intact_cluster(), one) for one in archives), key=lambda pair: -pair[0].time_ms)
-    except NoArchive:
-        raise NotAnArchive("the location is not empty, and holds no manifest of an archive") from None
+def _newest_manifests(store: Store) -> tuple[list[tuple[ClusterManifest, Archive]], dict[str, Exception]]:
+    """Of each history, the latest first; and by id, why the others have none. One history never stops another."""
+    found: list[tuple[ClusterManifest, Archive]] = []
+    unreadable: dict[str, Exception] = {}
+    for history, files in histories_in(store).items():
+        try:
+            found.append(((archive := Archive(files)).intact_cluster(), archive))
+        except NoArchive:
+            unreadable[history] = NotAnArchive("the location is not empty, and holds no manifest of an archive")
+        except (BackupDamaged, KeyMismatch) as error:
+            unreadable[history] = error
+    return sorted(found, key=lambda pair: -pair[0].time_ms), unreadable
 
 
-async def _is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
+async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
+    """Whether a follower is writing to the history. If the last write is recent, this waits for another."""
     archive.id = newest.archive
     before_ms = await blocking(archive.latest_ms)
     silence_ms = min(SILENCE_MS_MAX, SILENCE_INTERVALS * newest.interval_ms + SILENCE_MARGIN_MS)

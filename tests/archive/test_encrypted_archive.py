@@ -68,6 +68,8 @@ def test_follow_rotate_and_restore(place, request):
             wait_for_piece(5)
             kv.put_many({"secret-0": "changed", "secret-5": "added"})
             wait_for_piece(2)
+            assert "restart the follower" in ctl.error("archive", "rekey", url, *key("both"), exit_code=1)
+        ctl("archive", "verify", url, *key("old"))
         before = stored(url)
         assert all(data.startswith(MAGIC) and b"secret" not in name.encode() + data for name, data in before.items())
         for file, code in (("", "KEY_MISSING"), ("new", "WRONG_KEY")):

@@ -9,7 +9,7 @@ import pytest
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import ForeignArchive
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive
 from kvstore.archive.view import ArchiveView
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
@@ -202,3 +202,47 @@ async def test_catching_up_fails_if_a_keyspace_cannot_be_cut(world):
     assert world.contents()["a"] == "last"
     assert ArchiveView(world.store).without_cut() == ["down"]
     assert Archive(world.store).keyspaces() == ["shop"]
+
+
+@in_virtual_time
+async def test_a_restored_copy_does_not_displace_a_follower_with_a_long_interval(world):
+    async with running(world.follower(interval=3_600)) as original:
+        for _ in range(10):
+            await asyncio.sleep(170)
+            with pytest.raises(ForeignArchive, match="still being archived"):
+                await beside(world, "copy", restored_from=["first"]).started()
+        assert not original.done()
+
+
+@in_virtual_time
+async def test_a_history_without_an_intact_manifest_stops_only_its_own_follower(world):
+    await world.started()
+    await beside(world, "staging").started(adopt=True)
+    for name in world.store.list("histories/staging/cuts/"):
+        del world.store.files[name]
+    await world.cut(await world.started(), a="2")
+    assert world.contents()["a"] == "2"
+    with pytest.raises(NotAnArchive):
+        await beside(world, "staging").started(adopt=True)
+
+
+@in_virtual_time
+async def test_a_displaced_follower_of_the_last_release_can_read_that_it_must_stop(world):
+    world.cluster.version = "0.4.0"
+    await world.started()
+    world.cluster.version = "0.5.0"
+    async with running(world.follower()):
+        await asyncio.sleep(100)
+        assert (world.archive.cluster_at().number, world.archive.cluster_at().format) == (2, cuts.FORMAT)
+        await asyncio.sleep(100)
+        assert world.archive.cluster_at().format == cuts.LINEAGE_FORMAT
+
+
+@in_virtual_time
+async def test_a_last_cut_replaces_a_chain_that_has_lost_a_file(world):
+    follower = await world.started()
+    del world.store.files[world.archive.resolve("shop")[0].pieces[0].file]
+    world.shop.put(a="last")
+    await follower.catch_up()
+    await follower.repair()
+    assert (world.contents(), follower.damage()) == ({"a": "last", "z": "1"}, "")

@@ -135,11 +135,18 @@ async def _follow(follower: Follower, target: Target, url: str, interval: float)
 
 async def _last_cut(follower: Follower, stop: asyncio.Event) -> None:
     """Raises CommandFailed unless the archive then holds every write that was acknowledged before the stop."""
+    hint = "the latest writes are not in the archive; kvctl archive cut stores them"
     if follower.is_started:
         logger.info("taking a last cut; a second signal skips it")
+        now = asyncio.get_running_loop().time
+        deadline = now() + LAST_CUT_SECONDS
         if await _until(stop, follower.catch_up(), LAST_CUT_SECONDS):
+            if await _until(stop, follower.repair(), deadline - now()):
+                return
+            if damage := follower.damage():
+                raise CommandFailed("INCOMPLETE", f"the last cut cannot be restored: {damage}", hint=hint)
+            logger.warning("the last cut is stored, but its chain was not checked again; run kvctl archive list")
             return
-    hint = "the latest writes are not in the archive; kvctl archive cut stores them"
     raise CommandFailed("INCOMPLETE", "stopped without a last cut", hint=hint)
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import time
 
 import click
 
-from kvstore.archive.rekey import rekey_file
+from kvstore.archive.rekey import has_outdated_follower, rekey_file
 from kvstore.backup.encryption import KeyMismatch, Keys
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Backend
@@ -41,11 +42,18 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
         click.echo(f"{url} needs only key {keys.ids[0]}: {changed:,} of {counted(files, 'file')} encrypted again")
 
 
+def _outdated_follower() -> CommandFailed:
+    hint = "restart the follower with this key file, then run the command again"
+    return CommandFailed("REFUSED", "a follower still encrypts with an earlier key", hint=hint)
+
+
 async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int]:
     """The number of files, and of those that had another key."""
     names = await in_daemon_thread(backend.list)
     if not names:
         raise CommandFailed("INVALID", f"{url} holds no archive")
+    if await has_outdated_follower(backend, keys, in_daemon_thread, time.time_ns() // 1_000_000):
+        raise _outdated_follower()
     problems: list[KeyMismatch | BackupDamaged] = []
 
     async def convert(name: str) -> bool:
@@ -62,8 +70,7 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
             progress.advance(keys=1, position=0)
     added = sorted(set(await in_daemon_thread(backend.list)) - set(names))
     if any([await convert(name) for name in added]):
-        hint = "restart the follower with this key file, then run the command again"
-        raise CommandFailed("REFUSED", "a follower still encrypts with an earlier key", hint=hint)
+        raise _outdated_follower()
     if problems:
         first = problems[0]
         code = first.code if isinstance(first, KeyMismatch) else "DAMAGED"
