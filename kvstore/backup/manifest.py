@@ -198,7 +198,7 @@ def read(store: Store) -> Manifest:
     try:
         manifest = msgspec.json.decode(b"".join(store.read(MANIFEST)), type=Manifest)
     except FileNotFoundError:
-        raise BackupDamaged(f"{MANIFEST} is missing: the backup was never finished") from None
+        raise BackupDamaged(f"{MANIFEST} is missing: there is no backup here, or it was never finished") from None
     except OSError as error:
         raise BackupDamaged(f"{MANIFEST}: {error.strerror}") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -249,3 +249,11 @@ def test_a_keyspace_without_a_cut_fails_the_restore_of_the_others(made):
         result = Kvctl(empty.endpoints[0])("restore", "arc", exit_code=1)
         assert "restored 1 key" in result.stdout
         assert "never completed: huge" in result.stderr
+
+
+def test_a_keyspace_whose_cuts_end_before_those_of_others_is_named(ctl, made):
+    stale, current = next(NAMES), next(NAMES)
+    made.keyspace(stale, 1).add({b"k": b"1"})
+    made.keyspace(current, 2).add({b"k": b"1"}, time_ms=NOW_MS + HOUR_MS)
+    warnings = [line for line in ctl("restore", "arc").stderr.splitlines() if "archived only until" in line]
+    assert [f"{stale!r} was archived only until {at(1)}" in line for line in warnings] == [True]

@@ -74,7 +74,7 @@ def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
             with pytest.raises(DestinationRefused, match=r"already exists.*monday.tar.part, left by"):
                 take_backup(path)
             continue
-        assert problems(path) == [f"{MANIFEST} is missing: the backup was never finished"]
+        assert problems(path) == [f"{MANIFEST} is missing: there is no backup here, or it was never finished"]
         kept.add(take_backup(path))
         assert problems(path) == []
         assert [one.name for one in folder.iterdir()] == ["monday.tar"]

@@ -123,7 +123,7 @@ def test_pieces_that_are_not_the_ones(folder: Path, harm: Callable[[Path], None]
 
 def test_without_its_manifest_it_is_none(folder: Path) -> None:
     (folder / MANIFEST).rename(folder / (MANIFEST + ".part"))
-    assert problems(folder) == ["manifest.json is missing: the backup was never finished"]
+    assert problems(folder) == ["manifest.json is missing: there is no backup here, or it was never finished"]
 
 
 def test_a_manifest_that_was_changed(folder: Path) -> None:

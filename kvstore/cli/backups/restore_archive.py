@@ -87,6 +87,8 @@ def archive_source(
         cuts[keyspace.name] = {"time": format_ms(cut.time_ms), "number": cut.number, "keyspace": cut.keyspace.name}
     newest_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
     at = format_ms(newest_ms if time_ms is None else time_ms)
+    if time_ms is None:
+        _warn_of_stale(archive, chains, cluster.grace_ms)
     try:
         totals = _verified(archive, chains, contents)
         missing = [] if selection.only else archive.without_cut(time_ms)
@@ -96,6 +98,18 @@ def archive_source(
     finally:
         for merge in in_use:
             merge.release()
+
+
+def _warn_of_stale(archive: ArchiveView, chains: list[Chain], grace_ms: int) -> None:
+    """A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only."""
+    ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
+    newest_ms = max(ends.values())
+    for keyspace in (chain[-1].keyspace for chain in chains):
+        if (end_ms := ends[keyspace.series]) + grace_ms < newest_ms:
+            note(
+                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
+                f"and others until {format_ms(newest_ms)}"
+            )
 
 
 def _highest_revisions(location: Store, chosen: ArchiveView) -> dict[str, tuple[int, int]]:
