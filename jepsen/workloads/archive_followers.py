@@ -127,7 +127,7 @@ class Followers:
     async def damage(self) -> None:
         reader = self.reader
         if len(reader.damaged) < self._damaged_max:
-            reader.damaged.append(name := damage_a_file(reader.store, self.rng))
+            reader.damaged.append(name := damage_a_file(reader.store, self.rng, reader.damaged))
             self.has_altered_piece |= name.startswith("pieces/") and name in reader.store.files
             reader.check_listing()  # before the follower reacts
 

@@ -6,18 +6,23 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Self
 
 from kvstore.archive.cuts import HISTORIES
 from kvstore.backup.store import ABANDONED_SECONDS, MemoryStore, Store, StoreError, Upload
 
 
-def damage_a_file(store: MemoryStore, rng: random.Random) -> str:
-    """Remove, truncate or alter a file, and return its name. Each folder is as likely, and in it the newest files."""
+def damage_a_file(store: MemoryStore, rng: random.Random, damaged: Container[str]) -> str:
+    """Remove, truncate or alter a file, and return its name. Each folder is as likely, and in it the newest files.
+
+    The last intact manifest is spared: without any, a follower waits for its volume to be mounted again.
+    """
+    intact = [name for name in store.list("cuts/") if name not in damaged]
     folders: dict[str, list[str]] = {}
     for name in store.list():
-        folders.setdefault(HISTORIES if name.startswith(HISTORIES) else name.rpartition("/")[0], []).append(name)
+        if [name] != intact:
+            folders.setdefault(HISTORIES if name.startswith(HISTORIES) else name.rpartition("/")[0], []).append(name)
     names = rng.choice(list(folders.values()))
     name = rng.choice(rng.choice((names, names[-3:])))
     data = store.files.pop(name)
