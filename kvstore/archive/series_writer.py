@@ -338,14 +338,17 @@ class SeriesWriter:
             await self._release_attempts(cut)
 
     def _store(self, cut: Cut) -> bool:
-        """Blocks. Returns False if the number is taken or pruned, or the pieces are gone."""
+        """Blocks. Returns False if the number is taken, passed or pruned, or the pieces are gone."""
         archive, series = self._shared.archive, cut.keyspace.series
         self._shared.require_present()
         stored = archive.store.list(*cuts.piece_range(series, range(cut.number, cut.number + 1))) if cut.pieces else []
         if not {piece.file for piece in cut.pieces} <= set(stored):
             return False
+        name = cuts.cut_name(series, cut.number)
+        if archive.store.list(f"cuts/{series}/", name)[:1] not in ([], [name]):  # it is free only because it was lost
+            return False
         try:
-            put(archive.store, cuts.cut_name(series, cut.number), cuts.encode(cut))
+            put(archive.store, name, cuts.encode(cut))
         except AlreadyExists:
             return False
         self._shared.require_present()

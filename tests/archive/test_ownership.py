@@ -246,3 +246,16 @@ async def test_a_last_cut_replaces_a_chain_that_has_lost_a_file(world):
     await follower.catch_up()
     await follower.repair()
     assert (world.contents(), follower.damage()) == ({"a": "last", "z": "1"}, "")
+
+
+@in_virtual_time
+async def test_a_cut_does_not_take_the_number_of_a_lost_manifest_below_the_newest(world):
+    stalled, other = await world.started(), world.follower()
+    await other.start(guest=True)
+    for value in "23":
+        await world.cut(other, a=value)
+    del world.store.files[lost := cuts.cut_name(world.shop.info.series, 2)]
+    world.shop.put(a="last")
+    stalled._writers[world.shop.info.series].wanted = 2  # a base does not need the pin that the other has released
+    await stalled.catch_up()
+    assert (world.contents()["a"], lost in world.store.files) == ("last", False)
