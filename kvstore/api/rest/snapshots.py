@@ -33,6 +33,7 @@ _PARAMETERS = frozenset({"timeout_ms"})
 
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
     snapshot: str
+    time_ms: int = 0  # ignored: a caller may send back the whole answer that named the snapshot
 
 
 class SnapshotEndpoint:
