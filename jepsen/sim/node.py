@@ -202,6 +202,9 @@ class SimMemberStore:
     def save(self, membership: Membership) -> None:
         self._machine.membership = membership
 
+    async def update(self, membership: Membership) -> None:
+        self.save(membership)
+
     def locked(self) -> AbstractContextManager[None]:
         return nullcontext()
 

@@ -53,6 +53,9 @@ class MemberStore(Protocol):
         """Raises DamagedRecord."""
 
     def save(self, membership: Membership) -> None: ...
+    async def update(self, membership: Membership) -> None:
+        """Like `save`, while the node serves: a disk that hangs must not stop the event loop."""
+
     def locked(self) -> AbstractContextManager[None]:
         """Keep other processes out while the stores are closed. Raises StartRefused."""
 

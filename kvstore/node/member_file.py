@@ -50,6 +50,13 @@ class MemberFile:
         body = msgspec.json.encode(membership) + b"\n"
         replace_file(self._directory / MEMBER, _checksum(body) + b"\n" + body)
 
+    async def update(self, membership: Membership) -> None:
+        writing = asyncio.ensure_future(asyncio.to_thread(self.save, membership))
+        try:
+            await asyncio.shield(writing)
+        finally:  # even if cancelled: a late write could undo `save_intent`
+            await asyncio.wait([writing])
+
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         if self._is_locked:

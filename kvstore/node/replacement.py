@@ -118,14 +118,14 @@ class ReplacementUpkeep:
                     self._health.advance(finding, Repair.REPLACED)
             due = self._gossip.now() >= check_at
             try:
-                self._record_peers(verify=due)
+                await self._record_peers(verify=due)
                 if due:
                     check_at = self._gossip.now() + CHECK_SECONDS
                     await self._delete_copies()
             except OSError as error:
                 self._warn("files", f"cannot update the MEMBER file or delete a lost directory: {error}")
 
-    def _record_peers(self, *, verify: bool) -> None:
+    async def _record_peers(self, *, verify: bool) -> None:
         """Prefers live members, and then those already stored, so that the file rarely changes."""
         own, stored = self._own, set(self._own.peers)
         members = [view.member for view in self._gossip.members() if view.member.node != own.node]
@@ -136,17 +136,17 @@ class ReplacementUpkeep:
         ranked = sorted(live | others, key=lambda address: (address not in live, address not in stored, address))
         self._own = msgspec.structs.replace(own, peers=tuple(sorted(ranked[:PEERS_MAX])))
         if self._own != own:
-            self._store.save(self._own)
+            await self._store.update(self._own)
         elif verify:
-            self._verify_stored()
+            await self._verify_stored()
 
-    def _verify_stored(self) -> None:
+    async def _verify_stored(self) -> None:
         try:
             if self._store.load() != self._own:
-                self._store.save(self._own)
+                await self._store.update(self._own)
         except DamagedRecord as error:
             self._warn("damage", f"{error}; writing it again")
-            self._store.save(self._own)
+            await self._store.update(self._own)
             self._health.add(MEMBER, NO_SHARD, str(error), Repair.REWRITTEN)
 
     async def _is_restored(self) -> bool:

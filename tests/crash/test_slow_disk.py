@@ -52,3 +52,19 @@ async def test_leadership_leaves_a_node_whose_disk_hangs(tmp_path: Path, faults:
             assert not load.outcomes.errors, load.outcomes.errors[:3]
         faults.set(sick, "sync_seconds", 0.0)
         await until(lambda: tells_slow(False), seconds=3 * SYNC_SECONDS + 15)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(preload.lacking() is not None, reason=str(preload.lacking()))
+async def test_a_node_answers_while_its_member_file_waits_for_the_disk(tmp_path: Path, faults: Preload) -> None:
+    cluster = ProcessCluster(tmp_path)
+    cluster.nodes["n1"].surroundings = faults.environment("n1")
+    async with cluster:
+        member = tmp_path / "n1" / "MEMBER"
+        faults.set("n1", "sync_seconds", SYNC_SECONDS)
+        member.unlink()
+        await until(member.with_suffix(".new").exists)
+        assert await cluster.get("n1", "/v1/status") is not None
+        assert not member.exists()
+        faults.set("n1", "sync_seconds", 0.0)
+        await until(member.exists)
