@@ -226,6 +226,15 @@ groups:
           description: "Newer writes cannot be restored. The follower has stopped, or cannot reach its storage or a shard."
           runbook: docs/alerts.md#kvstorearchivebehind
 
+      - alert: KvstoreArchiveReplaced
+        expr: max by (job) (kvstore_archives_replaced) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "A follower has begun another archive, without the earlier cuts"
+          description: "Its volume is not mounted, its files were deleted, or a restored copy has taken the archive over."
+          runbook: docs/alerts.md#kvstorearchivereplaced
+
   # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
   - name: kvstore-workers
     rules:

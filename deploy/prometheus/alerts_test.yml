@@ -363,6 +363,20 @@ tests:
         exp_samples:
           - {labels: '{keyspace="shop"}', value: 1}
 
+  - name: a replaced archive is seen although some nodes are outside the meta group
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_archives_replaced{job="kvstore",instance="n1"}', values: "0x4 1x10"}
+      - {series: 'kvstore_archives_replaced{job="kvstore",instance="n4"}', values: "0x15"}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvstoreArchiveReplaced",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvstoreArchiveReplaced",alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{}', value: 1}
+
   - name: one pause is seen, even before a worker's first scrape, but not again after a gap in scraping
     interval: 1m
     input_series:

@@ -59,6 +59,7 @@ class ArchiveAdmin:
         metrics = self._environment.metrics
         metrics.add_gauge("kvstore_archive_cut_age_seconds", lambda: self._gauge(0))
         metrics.add_gauge("kvstore_archive_cut_age_limit_seconds", lambda: self._gauge(1))
+        metrics.add_gauge("kvstore_archives_replaced", self._replaced)
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -68,7 +69,7 @@ class ArchiveAdmin:
         return (await self._node.at_leader(META_SHARD, calls.archives())).archives
 
     async def report(self, report: ArchiveReport) -> None:
-        self._require(Feature.LINEAGE if report.prune_error else Feature.FAIRNESS)
+        self._require(Feature.LINEAGE if report.prune_error or report.archive else Feature.FAIRNESS)
         await self._node.at_leader(META_SHARD, calls.report_archive(report=report))
 
     async def forget(self, location: str) -> None:
@@ -101,16 +102,22 @@ class ArchiveAdmin:
         now_ms = self._environment.clock.wall_ms()
         return [describe(location, record, names, now_ms) for location, record in read_archives(meta).items()]
 
-    def _gauge(self, field: int) -> dict[str, float]:
-        """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""
+    def _local_rows(self) -> list[dict[str, Any]]:
         meta = self._host.core.replicas.get(META_SHARD)
         if meta is None or meta.state is None:
-            return {}
+            return []
         try:
-            rows = self._rows(meta.state)
+            return self._rows(meta.state)
         except DamagedRecord as error:
             meta.report_damage(error)
-            return {}
+            return []
+
+    def _replaced(self) -> int:
+        return sum(row["replaced_seconds"] is not None for row in self._local_rows())
+
+    def _gauge(self, field: int) -> dict[str, float]:
+        """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""
+        rows = self._local_rows()
         cuts = [(one["name"], one["age_seconds"], row["age_limit_seconds"]) for row in rows for one in row["keyspaces"]]
         return {name: figures[field] for name, *figures in sorted(cuts, key=lambda cut: cut[1] / cut[2])}
 

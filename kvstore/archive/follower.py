@@ -68,6 +68,14 @@ class Options:
     prune_seconds: float = 600.0
 
 
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """What the cluster monitors besides ages."""
+
+    archive: str = ""  # the id of the history that is written to
+    prune_error: str = ""  # why the last attempt to prune failed
+
+
 def _no_progress() -> AbstractContextManager[Advance]:
     return nullcontext(lambda _keys, _size: None)
 
@@ -130,9 +138,9 @@ class Follower:
         """The latest time that a started follower knows the archive to cover."""
         return self._shared.latest_ms
 
-    def prune_error(self) -> str:
-        """Why the last attempt to prune failed, if the cluster can record that."""
-        return self._prune_error if self._version.allows(Feature.LINEAGE) else ""
+    def standing(self) -> Standing:
+        """Of a started follower. Empty unless the cluster can record it."""
+        return Standing(self._archive.id, self._prune_error) if self._version.allows(Feature.LINEAGE) else Standing()
 
     async def start(self, *, guest: bool = False) -> None:
         """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
@@ -164,6 +172,8 @@ class Follower:
                 await self._record_cluster(survey, always=not guest)
                 break
         assert claim.manifest is not None
+        if newest is None:
+            logger.info("beginning a new archive")
         shared.grace_ms, shared.refresh_ms = claim.manifest.grace_ms, claim.manifest.retain_ms // 2
         if shared.latest_ms > shared.now_ms() + CLOCK_WARNING_MS:
             logger.warning("the clock is behind the archive; cuts are labelled %s", format_ms(shared.latest_ms))

@@ -5,7 +5,8 @@ Invariant: a history is a whole archive in its own folder, so it can neither hid
 
 from __future__ import annotations
 
-from itertools import chain
+from collections.abc import Container
+from itertools import chain, count
 
 from kvstore.archive.cuts import CLUSTER, HISTORIES
 from kvstore.backup.store import Store, SubStore
@@ -28,9 +29,10 @@ def folder_of(history: str) -> str:
     return "" if history == FIRST else f"{HISTORIES}{history}/"
 
 
-def adopted_id(cluster: str) -> str:
+def adopted_id(cluster: str, taken: Container[str]) -> str:
     """Two followers of one cluster that adopt a location at once thus choose the same history."""
-    return cluster[:ID_CHARS]
+    ids = chain([cluster[:ID_CHARS]], (f"{cluster[:ID_CHARS]}-{number}" for number in count(2)))
+    return next(one for one in ids if one not in taken)
 
 
 def has_files(store: Store) -> bool:

@@ -6,6 +6,7 @@ which is safe: every manifest is created only if absent.
 
 Invariant: nothing is written for a cluster that is not related to the history.
 Invariant: a descendant does not displace a cluster that is still being archived. It may be a copy for testing.
+Invariant: a former owner is never refused. A copy may have taken over while its follower was stopped.
 """
 
 from __future__ import annotations
@@ -66,41 +67,45 @@ async def choose_history(
                 return await choose_history(cluster, survey, store, blocking, now_ms=now_ms, adopt=adopt)
             raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
         return store
-    for newest, archive in histories:
+    for newest, archive in histories.values():
         if newest.cluster == survey.cluster:
             return archive.store
-    for history in (FIRST, adopted_id(survey.cluster)):  # these may be this cluster's own
+    adopted = adopted_id(survey.cluster, histories)
+    for history in (FIRST, adopted):  # these may be this cluster's own
         if history in unreadable:
             raise unreadable[history]
     ancestors = await cluster.ancestors()
-    problem = f"it belongs to cluster {histories[0][0].cluster}, and this is cluster {survey.cluster}"
-    for newest, archive in histories:
+    problem = f"it belongs to cluster {next(iter(histories.values()))[0].cluster}, and this is cluster {survey.cluster}"
+    for newest, archive in histories.values():
         if is_related(newest, survey.cluster, ancestors):
             if not await is_followed(archive, newest, blocking, now_ms):
                 return archive.store
             problem = f"cluster {newest.cluster} is still being archived there, and this is cluster {survey.cluster}"
+            if survey.cluster in newest.earlier:  # both are running, and only the operator knows which one matters
+                problem, adopt = f"cluster {newest.cluster} has taken over from cluster {survey.cluster}", True
+                break
     if not adopt:
         raise ForeignArchive(problem)
-    logger.warning("%s, which starts the separate history %s", problem, adopted_id(survey.cluster))
-    return history_at(store, adopted_id(survey.cluster))
+    logger.warning("%s, which starts the separate history %s", problem, adopted)
+    return history_at(store, adopted)
 
 
 def is_related(newest: ClusterManifest, cluster: str, ancestors: list[str]) -> bool:
     return not set(map(family_of, newest.clusters)).isdisjoint(map(family_of, [cluster, *ancestors]))
 
 
-def _newest_manifests(store: Store) -> tuple[list[tuple[ClusterManifest, Archive]], dict[str, Exception]]:
-    """Of each history, the latest first; and by id, why the others have none. One history never stops another."""
-    found: list[tuple[ClusterManifest, Archive]] = []
+def _newest_manifests(store: Store) -> tuple[dict[str, tuple[ClusterManifest, Archive]], dict[str, Exception]]:
+    """By history, the latest first; and why the others have none. One history never stops another."""
+    found: dict[str, tuple[ClusterManifest, Archive]] = {}
     unreadable: dict[str, Exception] = {}
     for history, files in histories_in(store).items():
         try:
-            found.append(((archive := Archive(files)).intact_cluster(), archive))
+            found[history] = (archive := Archive(files)).intact_cluster(), archive
         except NoArchive:
             unreadable[history] = NotAnArchive("the location is not empty, and holds no manifest of an archive")
         except (BackupDamaged, KeyMismatch) as error:
             unreadable[history] = error
-    return sorted(found, key=lambda pair: -pair[0].time_ms), unreadable
+    return dict(sorted(found.items(), key=lambda item: -item[1][0].time_ms)), unreadable
 
 
 async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:

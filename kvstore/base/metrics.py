@@ -220,6 +220,10 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Time since the keyspace last equalled its newest archived cut. Meta group members only.",
     ),
     "kvstore_archive_cut_age_limit_seconds": ("keyspace", "The age above which the archive is behind."),
+    "kvstore_archives_replaced": (
+        "",
+        "Locations whose follower no longer writes to the archive that was there. 0 outside the meta group.",
+    ),
     "kvstore_watches": ("", "Open watches."),
     "kvstore_prepared_transactions": ("", "Transactions and snapshots that hold locks, summed over local replicas."),
     "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),

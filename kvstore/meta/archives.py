@@ -6,6 +6,7 @@ one was restored from, whose archives it may continue.
 Invariant: a record holds times, not ages, so an age keeps growing while its follower is silent.
 Invariant: a follower reports ages, so its clock is never compared with a node's.
 Invariant: a report never removes a keyspace that exists: one that is no longer followed grows old.
+Invariant: a location's first archive is expected until it is forgotten. Young cuts in another do not hide its loss.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
 Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
+Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
 
 
 class CutAge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -42,12 +44,16 @@ class CutAge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Keyspaces that do not exist are ignored. `prune_error` says why old cuts are not being deleted."""
+    """Keyspaces that do not exist are ignored.
+
+    `archive` is the id in the archive's manifests, and `prune_error` says why old cuts are not being deleted.
+    """
 
     location: Location
     interval_seconds: Annotated[float, Meta(gt=0, le=SECONDS_MAX)]
     keyspaces: Annotated[list[CutAge], Meta(max_length=KEYSPACES_MAX + 1)]
-    prune_error: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)] = ""
+    prune_error: Printable = ""
+    archive: Printable = ""
 
 
 class RestoredFrom(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -67,6 +73,8 @@ class ArchiveRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     keyspaces: dict[int, Progress]  # by number
     prune_error: str = ""
     restored: bool = False  # no follower has reported: the cluster was restored from this archive
+    archive: str = ""  # the first id that was reported
+    replaced_ms: int | None = None  # since when the reports name another
 
 
 _decode = msgspec.msgpack.Decoder(ArchiveRecord).decode
@@ -108,7 +116,13 @@ def updated(
         # The time goes back when the follower finds that its newest cuts are lost.
         if before is None or not before.has_cut or abs(at_ms - before.at_ms) >= RESOLUTION_MS:
             keyspaces[cut.number] = Progress(True, at_ms)
-    record = ArchiveRecord(report.interval_seconds, keyspaces, report.prune_error)
+    expected, replaced_ms = ("", None) if old is None else (old.archive, old.replaced_ms)
+    if report.archive:
+        expected = expected or report.archive
+        replaced_ms = None if report.archive == expected else replaced_ms or now_ms
+    record = ArchiveRecord(
+        report.interval_seconds, keyspaces, report.prune_error, archive=expected, replaced_ms=replaced_ms
+    )
     return None if record == old else record
 
 
@@ -126,6 +140,7 @@ def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now
         "age_limit_seconds": max(AGE_LIMIT_SECONDS_MIN, AGE_LIMIT_INTERVALS * record.interval_seconds),
         "prune_error": record.prune_error or None,
         "restored": record.restored,
+        "replaced_seconds": None if record.replaced_ms is None else max(0, now_ms - record.replaced_ms) / 1_000,
         "keyspaces": [
             {"name": names[number], "has_cut": one.has_cut, "age_seconds": max(0, now_ms - one.at_ms) / 1_000}
             for number, one in sorted(record.keyspaces.items(), key=lambda item: (item[1].at_ms, item[0]))

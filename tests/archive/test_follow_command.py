@@ -146,6 +146,27 @@ def test_a_replacement_is_refused_until_it_is_restored_or_adopts_the_archive(fol
         assert other.json("archive", "verify", "arc")["sound"]
 
 
+def test_a_follower_that_starts_without_its_volume_is_noticed_until_that_is_back(follow):
+    def run(until):
+        follower = follow(ctl.endpoints)
+        eventually(until)
+        follower.terminate()
+        assert follower.wait(SECONDS_MAX) == 0
+
+    def is_replaced():
+        return archives(cluster)[0]["replaced_seconds"] is not None
+
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        run(lambda: any(one["has_cut"] for row in archives(cluster) for one in row["keyspaces"]))
+        Path("arc").rename("volume")
+        run(is_replaced)
+        assert "began another archive there" in ctl("doctor", exit_code=1).stdout
+        Path("arc").rename("mount-point")
+        Path("volume").rename("arc")
+        run(lambda: not is_replaced())
+
+
 def archives(cluster):
     with urllib.request.urlopen(f"{cluster.endpoints[0]}/v1/archives") as response:
         return json.load(response)

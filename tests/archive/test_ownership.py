@@ -92,6 +92,34 @@ async def test_a_restored_copy_continues_the_archive_only_once_the_original_has_
 
 
 @in_virtual_time
+async def test_a_cluster_is_not_locked_out_by_a_copy_that_took_over_while_its_follower_was_stopped(world):
+    before = (await world.started()).standing().archive
+    await asyncio.sleep(DAY)
+    async with running(beside(world, "copy", restored_from=["first"]).follower()) as copy:
+        await asyncio.sleep(100)
+        world.shop.put(a="production")
+        assert (await world.started()).standing().archive != before, "the cluster must raise an alert"
+        await asyncio.sleep(100)
+        assert not copy.done()
+    histories = histories_in(world.store)
+    assert (list(histories), world.contents()["a"]) == (["main", "first"], "copy")
+    world.files = histories["first"]
+    assert (world.contents()["a"], world.check()) == ("production", 0)
+
+
+@in_virtual_time
+async def test_a_former_owner_of_an_adopted_history_does_not_displace_its_successor(world):
+    await world.started()
+    await beside(world, "old").started(adopt=True)
+    await asyncio.sleep(DAY)
+    async with running(beside(world, "new", restored_from=["old"]).follower()) as successor:
+        await asyncio.sleep(100)
+        await beside(world, "old").started()
+        await asyncio.sleep(100)
+        assert (successor.done(), list(histories_in(world.store))) == (False, ["main", "old", "old-2"])
+
+
+@in_virtual_time
 async def test_a_cluster_that_was_recovered_twice_continues_the_archive():
     rng = random.Random(1)
     world = World(cluster=random_id(rng))
@@ -133,14 +161,14 @@ async def test_a_dry_run_counts_what_pruning_deletes_and_a_failure_is_reported(w
     await asyncio.sleep(5)
     world.store.before = failing("pruned/")
     await follower.maintain()
-    assert follower.prune_error() == "the bucket is down"
+    assert follower.standing().prune_error == "the bucket is down"
     world.store.before = failing("none")
     files = dict(world.store.files)
     planned = retention.prune(world.archive, world.wall_ms(), dry_run=True)
     assert world.store.files == files
     await follower.maintain()
     assert (planned.cuts, planned.files) == (1, len(files.keys() - world.store.files.keys()))
-    assert (planned.kept_from, follower.prune_error()) == ({"shop": world.archive.spans()[0].from_ms}, "")
+    assert (planned.kept_from, follower.standing().prune_error) == ({"shop": world.archive.spans()[0].from_ms}, "")
 
 
 @in_virtual_time

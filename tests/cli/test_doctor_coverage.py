@@ -103,6 +103,7 @@ ALERTS = {
     "KvstoreKeyGroupLarge": ("large_group", lambda: having(led={7: GROUP})),
     "KvstoreSlowRequests": ("slow_requests", lambda: counting("slow_requests", 301)),
     "KvstoreArchiveBehind": ("archive_behind", lambda: having(archives=[ARCHIVE])),
+    "KvstoreArchiveReplaced": ("archive_replaced", lambda: having(archives=[{**ARCHIVE, "replaced_seconds": 0}])),
 }
 
 

@@ -209,6 +209,16 @@ async def test_an_archive_falls_behind(cluster: LocalCluster, prometheus: Promet
     await cluster.nodes["n2"].admin.archives.forget("/stalled")
 
 
+async def test_an_archive_is_replaced(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    archives = cluster.nodes["n1"].admin.archives
+    with expect("KvstoreArchiveReplaced"):
+        for archive in "first", "second":
+            await archives.report(ArchiveReport("/unmounted", 30, [CutAge(1, 0)], archive=archive))
+        await prometheus.wait_firing("KvstoreArchiveReplaced")
+    await archives.forget("/unmounted")
+    await prometheus.wait_quiet("KvstoreArchiveReplaced")
+
+
 async def test_a_disk_fills(cluster: LocalCluster, prometheus: Prometheus, dials: Dials) -> None:
     with expect("KvstoreDiskNearlyFull", "KvstoreDiskFull"):
         dials.free["n2"] = 0.1

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from kvstore.archive.follower import Standing
 from kvstore.base.errors import Conflict, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import ClusterVersion
@@ -57,6 +58,23 @@ def test_a_report_without_progress_is_not_stored():
     record = updated(None, report({1: 5, 2: None}), NAMES, 100_000)
     assert updated(record, report({1: 14.9, 2: None}), NAMES, 110_000) is None
     assert updated(record, report({1: 15}), {1}, 110_000).keyspaces.keys() == {1}
+
+
+@pytest.mark.parametrize(
+    ("archives", "seconds"),
+    [
+        (["a", "a"], None),
+        (["", "a", ""], None),
+        (["a", "b", "", "b"], 9),
+        (["a", "b", "c"], 9),
+        (["a", "b", "a"], None),
+    ],
+)
+def test_the_first_archive_at_a_location_is_expected(archives, seconds):
+    record = None
+    for second, archive in enumerate(archives):
+        record = updated(record, ArchiveReport("/a", 30, [], archive=archive), NAMES, second * 1_000) or record
+    assert describe("/a", record, NAMES, 10_000)["replaced_seconds"] == seconds
 
 
 @pytest.mark.parametrize("url", ["s3://b/p/", "rel/../ative", "/tmp/\x1b[2Jé%\n", "/" + "x" * 900, "/\udcff"])
@@ -148,3 +166,28 @@ async def test_a_follower_reports_and_doctor_names_the_archive_until_it_is_forgo
         assert await findings() == []
     actions = [json.loads(line).get("action") for line in audit.read_text().splitlines()]
     assert [one for one in actions if "archives" in str(one)] == ["DELETE /v1/archives"]
+
+
+async def test_doctor_reports_a_failed_prune_until_one_succeeds(monkeypatch):
+    for name in "FIRST_REPORT_SECONDS", "REPORT_SECONDS":
+        monkeypatch.setattr(archive_reports, name, 0.05)
+    standing = [Standing("a", "cannot delete é\x1b[2J" + "x" * 1_000)]
+
+    async def findings():
+        return [one.what for one in diagnose(await gather(target)) if one.check.startswith("archive_")]
+
+    async def none():
+        return not await findings()
+
+    async with LocalCluster(nodes=1) as cluster:
+        target = Target(tuple(cluster.endpoints))
+        follower = asyncio.create_task(report_ages(target, "/a", 30, lambda: {1: 0.0}, lambda: standing[-1]))
+        try:
+            await cluster.until(findings)
+            (what,) = await findings()
+            assert what.startswith(r"the archive at /a is not being pruned: cannot delete \xe9\x1b[2Jxx")
+            standing.append(Standing("a"))
+            await cluster.until(none)
+        finally:
+            follower.cancel()
+            await asyncio.gather(follower, return_exceptions=True)

@@ -129,7 +129,14 @@ def _archive_schemas() -> Json:
     }
     row = _object(
         {"location": _TEXT, "interval_seconds": seconds, "age_limit_seconds": seconds, "keyspaces": cuts},
-        {"prune_error": {"type": ["string", "null"]}, "restored": {"type": "boolean"}},
+        {
+            "prune_error": {"type": ["string", "null"]},
+            "restored": {"type": "boolean"},
+            "replaced_seconds": {
+                "type": ["number", "null"],
+                "description": "For how long the follower has written to another archive than the first one here.",
+            },
+        },
     )
     return {
         **bodies,

@@ -127,7 +127,7 @@ async def _follow(follower: Follower, target: Target, url: str, interval: float)
     logger.info("following every %g s into %s", interval, url)
     tasks = Tasks()
     try:
-        tasks.spawn(report_ages(target, url, interval, follower.ages, follower.prune_error))
+        tasks.spawn(report_ages(target, url, interval, follower.ages, follower.standing))
         await follower.run()
     finally:
         await tasks.close()

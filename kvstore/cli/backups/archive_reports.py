@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.archive.follower import Standing
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json
@@ -35,13 +36,14 @@ def location_of(url: str) -> str:
     return text if len(text) <= LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
 
 
-def _report(url: str, interval: float, ages: Mapping[int, float | None], prune_error: str = "") -> dict[str, Any]:
+def _report(url: str, interval: float, ages: Mapping[int, float | None], standing: Standing) -> dict[str, Any]:
     cuts = [
         {"number": number, "age_seconds": None if age is None else round(min(max(0, age), SECONDS_MAX), 3)}
         for number, age in ages.items()
     ]
     report = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX), "keyspaces": cuts}
-    return {**report, "prune_error": ascii(prune_error)[1:-1][:PROBLEM_CHARS_MAX]} if prune_error else report
+    texts = {"archive": standing.archive, "prune_error": standing.prune_error}  # 0.4 refuses these fields
+    return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in texts.items() if text}
 
 
 async def register(rest: Rest, url: str, interval: float, only: Container[str]) -> None:
@@ -49,7 +51,7 @@ async def register(rest: Rest, url: str, interval: float, only: Container[str]) 
     rows = await rest.get("/v1/keyspaces")
     if numbers := [row["number"] for row in rows if row["name"] != LOCK_KEYSPACE and (not only or row["name"] in only)]:
         with suppress(CommandFailed):  # `report_ages` says why
-            await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers)))
+            await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers), Standing()))
 
 
 async def report_ages(
@@ -57,7 +59,7 @@ async def report_ages(
     url: str,
     interval: float,
     ages: Callable[[], Mapping[int, float | None]],
-    prune_error: Callable[[], str] = str,
+    standing: Callable[[], Standing] = Standing,
 ) -> None:
     """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current."""
     pause, last_failure = FIRST_REPORT_SECONDS, ""
@@ -67,7 +69,7 @@ async def report_ages(
             if not (found := ages()):
                 continue
             try:
-                await rest.change("POST", "/v1/archives", _report(url, interval, found, prune_error()))
+                await rest.change("POST", "/v1/archives", _report(url, interval, found, standing()))
             except CommandFailed as failed:
                 if failed.code != last_failure:
                     click.echo(f"warning: the cluster cannot monitor this archive: {failed.message}", err=True)
@@ -84,7 +86,8 @@ async def forget(target: Target, url: str) -> None:
     """Stop monitoring an archive whose follower was stopped on purpose.
 
     This ends its alert, and leaves its files alone. A follower that still runs registers again within 10 seconds, with
-    the keyspaces that it follows now. `kvctl doctor` shows the URL of an archive that is behind.
+    the keyspaces and the archive that it has now. `kvctl doctor` shows the URL of an archive that is behind or was
+    replaced.
     """
     async with target.rest() as rest:
         answer = await rest.change("DELETE", f"/v1/archives?location={quote(location_of(url), safe='')}")

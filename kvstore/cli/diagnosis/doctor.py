@@ -470,21 +470,31 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
 
 def _archives(evidence: Evidence) -> Iterator[Finding]:
     for archive in evidence.archives:
+        url = shlex.quote(archive["location"])
+        if (seconds := archive.get("replaced_seconds")) is not None:
+            yield Finding(
+                check="archive_replaced",
+                level=WARNING,
+                what=f"the follower of {archive['location']} began another archive there {duration_text(seconds)} ago",
+                why="the earlier cuts are not in it: the location was empty, or a restored copy had taken it over",
+                next=[
+                    "if the archive's volume is not mounted, stop the follower, mount it, and start the follower",
+                    f"kvctl archive list {url}",
+                    f"if the new archive is intended: kvctl archive forget {url}",
+                ],
+            )
         if error := archive.get("prune_error"):
             yield Finding(
                 check="archive_not_pruned",
                 level=WARNING,
                 what=f"the archive at {archive['location']} is not being pruned: {error}",
                 why="it grows until its storage is full, and then stores no more cuts",
-                next=[
-                    f"kvctl archive prune {shlex.quote(archive['location'])} --dry-run",
-                    "check that the follower may delete files there",
-                ],
+                next=[f"kvctl archive prune {url} --dry-run", "check that the follower may delete files there"],
             )
         behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
         if not behind:
             continue
-        name, age, url = behind[0]["name"], duration_text(behind[0]["age_seconds"]), shlex.quote(archive["location"])
+        name, age = behind[0]["name"], duration_text(behind[0]["age_seconds"])
         what = f"the newest cut of {name} is {age} old" if behind[0]["has_cut"] else f"{name} has had no cut for {age}"
         others = f", and for {counted(len(behind) - 1, 'other keyspace')}" if len(behind) > 1 else ""
         yield Finding(

@@ -126,7 +126,8 @@ async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
 
 async def _archives(rest: Rest, evidence: Evidence) -> None:
     if order(str(evidence.observed.hello.get("version"))) >= order(SINCE[Feature.FAIRNESS]):  # before it, none exist
-        evidence.archives = await _get(rest, evidence, "/v1/archives", ("archive_behind", "archive_not_pruned")) or []
+        checks = ("archive_behind", "archive_not_pruned", "archive_replaced")
+        evidence.archives = await _get(rest, evidence, "/v1/archives", checks) or []
 
 
 async def _as_caller(target: Target, rest: Rest, evidence: Evidence) -> None:
