@@ -276,7 +276,7 @@ class _Intruder(_Process):
         super().__init__(owner)
         self._cluster = OtherCluster(owner.rng, owner.rng.choice(([], [b"archive/staging"])), self.wall_ms)
         self._adopts = owner.rng.random() < 0.5
-        self._history = adopted_id(self._cluster.keyspace.cluster)
+        self._history = adopted_id(self._cluster.keyspace.cluster, ())
 
     def _on_change(self, name: str) -> None:
         if not (self._adopts and name.startswith(f"{HISTORIES}{self._history}/")):

@@ -112,8 +112,8 @@ class ArchiveAdmin:
             meta.report_damage(error)
             return []
 
-    def _replaced(self) -> int:
-        return sum(row["replaced_seconds"] is not None for row in self._local_rows())
+    def _replaced(self) -> dict[str, float]:
+        return {"": sum(row["replaced_seconds"] is not None for row in self._local_rows())}
 
     def _gauge(self, field: int) -> dict[str, float]:
         """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""

@@ -337,15 +337,19 @@ class Archive:
 
     def resolve(self, keyspace: str, time_ms: int | None = None) -> Chain:
         """The chain of the last cut at or before the time, by default the newest. Raises NotRestorable."""
+        return self.chain(*self.locate(keyspace, time_ms))
+
+    def locate(self, keyspace: str, time_ms: int | None = None) -> tuple[Series, int]:
+        """Like `resolve`, but returns the cut's series and number."""
         spans = [span for span in self.spans() if span.keyspace.name == keyspace]
         if not spans:
             raise NotRestorable(f"the archive has no cut of keyspace {keyspace!r}")
         if time_ms is None:
             if spans[-1].gap is not None and spans[-1].gap.to_ms is None:
                 raise BackupDamaged(spans[-1].gap.reason)
-            return self.chain(self.series(spans[-1].keyspace.series), spans[-1].last)
+            return self.series(spans[-1].keyspace.series), spans[-1].last
         span = _span_at(spans, time_ms, self.cluster_at().grace_ms, f"keyspace {keyspace!r}")
-        return self.chain(self.series(span.keyspace.series), self.number_at(span, time_ms))
+        return self.series(span.keyspace.series), self.number_at(span, time_ms)
 
     def number_at(self, span: Span, time_ms: int) -> int:
         """Of the span's last cut at or before the time. A damaged manifest is chosen if it may be that cut."""

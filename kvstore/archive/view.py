@@ -5,14 +5,14 @@ Invariant: a damaged series hides no other, but `damage_at` lists it, and the ca
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 
 from kvstore.archive.audit import Audit, Loss, OnRead
-from kvstore.archive.catalog import Archive, Chain, Gap, Series, Span
+from kvstore.archive.catalog import SKIPPED_MAX, Archive, Chain, Gap, Series, Span
 from kvstore.archive.cuts import (
     CLUSTER,
     LINEAGE_FORMAT,
@@ -74,6 +74,14 @@ class ArchiveView(Archive):
         if found.number == self.series(CLUSTER).last < reached and reached > super().series(CLUSTER).last:
             return f"{cut_name(CLUSTER, reached)} is missing"
         return ""
+
+    def last_with_policy(self, before: ClusterManifest) -> ClusterManifest | None:
+        """The last earlier manifest that has credentials, limits and settings. It was followed by `--only`."""
+        for number in range(before.number - 1, self.series(CLUSTER).floor - 1, -1)[:SKIPPED_MAX]:
+            with suppress(BackupDamaged, NotEncrypted):
+                if not (manifest := self.cluster_manifest(number)).only:
+                    return manifest
+        return None
 
     @cached_property
     def _substitute(self) -> ClusterManifest | None:
@@ -171,15 +179,19 @@ class ArchiveView(Archive):
     def highest_revisions(self) -> dict[str, tuple[int, int]]:
         """By keyspace name: the highest revision in any cut, and that cut's time."""
         found: dict[str, tuple[int, int]] = {}
+        for cut in self.last_cuts():
+            seen = revision_of(cut), cut.time_ms
+            found[cut.keyspace.name] = max(seen, found.get(cut.keyspace.name, seen))
+        return found
+
+    def last_cuts(self) -> Iterator[Cut]:
+        """The newest intact base or increment of each series."""
         for series in map(self.series, self.series_ids()):
             cut = self.newest(series)
             if cut is not None and cut.kind == "end":
                 cut = self.first_intact(series.id, range(cut.number - 1, series.floor - 1, -1))[0]
             if cut is not None and cut.snapshot:
-                position = SnapshotToken.decode(cut.snapshot).position
-                seen = max(revision for _, _, revision in position.within(b"", b"")), cut.time_ms
-                found[cut.keyspace.name] = max(seen, found.get(cut.keyspace.name, seen))
-        return found
+                yield cut
 
     def damage_at(self, time_ms: int | None) -> list[str]:
         """The problems that may hide a keyspace at that time. None means now."""
@@ -187,6 +199,7 @@ class ArchiveView(Archive):
         return [text for text, end_ms in self._damage if end_ms is None or (time_ms is not None and time_ms < end_ms)]
 
     def chain(self, series: Series, number: int) -> Chain:
+        self._cuts = {key: cut for key, cut in self._cuts.items() if key[0] == series.id}  # bounds the memory
         if number in series.numbers:
             self._read_ahead(series.id, next(Audit(self, series).chains(number, number)))
         return super().chain(series, number)
@@ -206,6 +219,11 @@ class ArchiveView(Archive):
         before = sorted(span.to_ms for span in spans if span.to_ms < time_ms)
         after = sorted(span.from_ms for span in spans if span.from_ms > time_ms)
         return before[-1:] + after[:1]
+
+
+def revision_of(cut: Cut) -> int:
+    """The highest of its shards."""
+    return max(revision for _, _, revision in SnapshotToken.decode(cut.snapshot).position.within(b"", b""))
 
 
 def _sorted(spans: Iterable[Span]) -> list[Span]:

@@ -26,20 +26,20 @@ STEP_MS = 30_000
 
 class Handmade:
     def __init__(self, store, archive="a1", **cluster):
-        self.store, self.id, self.manifests = store, archive, []
+        self.store, self.id, self.manifests, self.cluster = store, archive, [], pieces.CLUSTER
         self.set_cluster(NOW_MS, **cluster)
 
     def set_cluster(self, time_ms, format=cuts.FORMAT, **fields):
         number = len(self.manifests) + 1
         manifest = ClusterManifest(
-            format=format, archive=self.id, time_ms=time_ms, number=number, follower="f", cluster=pieces.CLUSTER,
+            format=format, archive=self.id, time_ms=time_ms, number=number, follower="f", cluster=self.cluster,
             previous=self.manifests[-1].checksum if self.manifests else "", interval_ms=STEP_MS, retain_ms=0, **fields,
         )  # fmt: skip
         self.manifests.append(cuts.sealed(manifest))
         put(self.store, cuts.cut_name(CLUSTER, number), cuts.encode(self.manifests[-1]))
 
     def keyspace(self, name="shop", number=1, **fields):
-        info = KeyspaceInfo(cluster=pieces.CLUSTER, number=number, name=name, replication_factor=1, **fields)
+        info = KeyspaceInfo(cluster=self.cluster, number=number, name=name, replication_factor=1, **fields)
         return HandmadeSeries(self, info)
 
 
@@ -49,25 +49,25 @@ class HandmadeSeries:
     def __init__(self, archive, info):
         self.archive, self.info, self.cuts = archive, info, []
 
-    def add(self, changes=(), *, kind=None, bounds=(), leases=(), omitted=(), since=None, **fields):
+    def add(self, changes=(), *, kind=None, bounds=(), leases=(), omitted=(), since=None, revision=None, **fields):
         """`changes` maps a key to None, a value, a Record, or (either, TTL in ms, lease)."""
         number, info, changes = len(self.cuts) + 1, self.info, dict(changes)
         kind = kind or ("increment" if self.cuts else "base")
-        prefix, written = keyspace_prefix(info.number), []
+        prefix, written, revision = keyspace_prefix(info.number), [], number if revision is None else revision
         for index, (low, high) in enumerate(itertools.pairwise([b"", *bounds, b"\xff\xff"]) if kind != "end" else ()):
             if index in omitted:
                 continue
             header = pieces.header(
-                keyspace=info.number, keyspace_name=info.name, start=prefix + low, revision=number,
+                cluster=info.cluster, keyspace=info.number, keyspace_name=info.name, start=prefix + low,
                 end=keyspace_range(info.number)[1] if high == b"\xff\xff" else prefix + high,
-                format=FORMAT if kind == "base" else INCREMENT_FORMAT,
+                format=FORMAT if kind == "base" else INCREMENT_FORMAT, revision=revision,
                 since=None if kind == "base" else since or number - 1,
             )  # fmt: skip
             rows = [_row(DATA + prefix + key, changes[key], number) for key in sorted(changes) if low <= key < high]
             grants = [one for one in leases if low <= home_key(one.id) < high]
             name = cuts.piece_name(info.series, number, "0" * 16, index)
             written.append(write_piece(self.archive.store, name, header, rows, grants))
-        token = SnapshotToken(bytes(16), bytes.fromhex(info.series), Position([(b"", number)], b"")).encode()
+        token = SnapshotToken(bytes(16), bytes.fromhex(info.series), Position([(b"", revision)], b"")).encode()
         cut = Cut(
             format=cuts.FORMAT, archive=self.archive.id, kind=kind, number=number, keyspace=info, pieces=tuple(written),
             previous=self.cuts[-1].checksum if self.cuts else "", base=number if kind == "base" else self.cuts[-1].base,

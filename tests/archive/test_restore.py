@@ -257,3 +257,41 @@ def test_a_keyspace_whose_cuts_end_before_those_of_others_is_named(ctl, made):
     made.keyspace(current, 2).add({b"k": b"1"}, time_ms=NOW_MS + HOUR_MS)
     warnings = [line for line in ctl("restore", "arc").stderr.splitlines() if "archived only until" in line]
     assert [f"{stale!r} was archived only until {at(1)}" in line for line in warnings] == [True]
+
+
+def test_the_printed_way_to_resume_works_with_a_keyspace_whose_cuts_end_early(ctl, made, monkeypatch):
+    names = next(NAMES), next(NAMES)
+    made.keyspace(names[0], 1).add({b"k": b"1"})
+    made.keyspace(names[1], 2).add({b"k": b"1"}, time_ms=NOW_MS + HOUR_MS)
+    printed = interrupted(ctl, monkeypatch, "restore", "arc")
+    assert ("again with the same options" in printed, "with --at" in printed) == (True, False)
+    assert ctl.json("restore", "arc")["records"] == 2
+
+
+@pytest.mark.parametrize("same_name", [True, False])
+@pytest.mark.parametrize(("revision", "outcome"), [(0, "REFUSED"), (9, "warning"), (10**13, None)])
+def test_a_replacement_that_release_0_4_archived_does_not_hide_the_lost_cluster(
+    ctl, made, same_name, revision, outcome
+):
+    lost = made.keyspace(next(NAMES), 1)
+    lost.add({b"k": b"1"}, revision=5)
+    lost.add(kind="end", reason="the cluster was recovered or replaced", gap_from_ms=NOW_MS + STEP_MS)
+    made.cluster = "f" * 32
+    made.set_cluster(NOW_MS + 2 * STEP_MS)
+    made.keyspace(lost.info.name if same_name else next(NAMES), 1).add(revision=revision, time_ms=NOW_MS + 3 * STEP_MS)
+    printed = ctl("restore", "arc", exit_code=1 if outcome == "REFUSED" else 0).stderr
+    assert (f"--at {at(1)} restores that cluster" in printed) == (outcome is not None)
+    if outcome == "REFUSED":
+        assert f"--at {at(3)} its replacement" in printed
+        assert ctl.json("restore", "arc", "--at", at(3), "--as", next(NAMES))["records"] == 0
+        assert ctl.json("restore", "arc", "--at", at(1))["records"] == 1
+
+
+def test_limits_that_a_later_follower_left_out_fail_the_restore(ctl, made):
+    name = next(NAMES)
+    made.keyspace(name, 1).add({b"k": b"1"})
+    made.set_cluster(NOW_MS + STEP_MS, policy=PolicyDocument((), (TenantEntry(name, quota_bytes=12_345),)))
+    made.set_cluster(NOW_MS + STEP_MS + 1, only=(name,))
+    result = ctl("restore", "arc", exit_code=1)
+    assert ("restored 1 key" in result.stdout, f"has them as of --at {at(1)}" in result.stderr) == (True, True)
+    ctl("restore", "arc", "--no-limits")

@@ -10,7 +10,8 @@ from kvstore.archive.verify import Report, Verification
 from kvstore.backup.store import Store
 from kvstore.cli import failure
 from kvstore.cli.backups.backup import SHOWN_MAX
-from kvstore.cli.backups.restore_archive import parallel_for, stop_if_interrupted
+from kvstore.cli.backups.restore_archive import parallel_for
+from kvstore.cli.backups.restore_cuts import stop_if_interrupted
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress

@@ -94,14 +94,13 @@ async def restore(
         async with target.rest(seconds=30.0) as rest, rest.session() as session:
             run = RestoreRun(target, rest, session, source)
             await run.check()
-            with _resumable(source.at, quiet=target.json):
+            with _resumable(source, quiet=target.json):
                 skipped = await run.write(with_settings=with_settings)
             if not only and new_name is None:
                 await _record_ancestors(rest, source, path)
     _print_summary(target, path, source, run.floors, skipped, time.monotonic() - begun)
-    if source.missing:
-        message = f"not restored, because the first base was never completed: {', '.join(source.missing[:20])}"
-        raise CommandFailed("INCOMPLETE", message, hint="all else is restored", fields={"missing": source.missing})
+    if source.incomplete:
+        raise source.incomplete
 
 
 async def _record_ancestors(rest: Rest, source: Source, path: str) -> None:
@@ -127,14 +126,15 @@ def _refuse_etcd_snapshot(path: str) -> None:
 
 
 @contextmanager
-def _resumable(at: str, *, quiet: bool) -> Iterator[None]:
+def _resumable(source: Source, *, quiet: bool) -> Iterator[None]:
     """Say how to resume a restore from an archive, because the same command may select another cut."""
-    if not at:
+    if not (at := source.at):
         yield
         return
-    hint, fields = f"to resume, run the command again with --at {at}", {"at": at}
+    how = f"with --at {at}" if source.at_resumes else "with the same options, before a follower stores another cut"
+    hint, fields = f"to resume, run the command again {how}", {"at": at if source.at_resumes else None}
     if not quiet:
-        note(f"restoring as of {at}; if interrupted, resume with --at {at}")
+        note(f"restoring as of {at}; if interrupted, resume {how}")
     try:
         yield
     except CommandFailed as failed:

@@ -5,7 +5,7 @@ Invariant: a source is returned only after everything that it will supply has be
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -42,9 +42,10 @@ class Source:
     manifest: Manifest  # of what was selected
     keyspaces: list[KeyspaceSource]
     cuts: dict[str, dict[str, object]] = field(default_factory=dict)  # by keyspace; only of an archive
-    at: str = ""  # likewise: the --at that selects the same cuts again
+    at: str = ""  # likewise: the time that is restored
+    at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
-    missing: Sequence[str] = ()  # likewise: the keyspaces that existed, but have no cut
+    incomplete: CommandFailed | None = None  # likewise: names what the archive held, but cannot restore
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,159 @@
+"""Chooses the cuts of an archive that `kvctl restore` reads, and says how they fall short of what the archive held.
+
+Invariant: a restore that brings back less than the archive held fails, and names what is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from kvstore.archive.catalog import NotRestorable, Series
+from kvstore.archive.cuts import Cut
+from kvstore.archive.ownership import is_related
+from kvstore.archive.series_writer import REPLACED
+from kvstore.archive.view import ArchiveView, revision_of
+from kvstore.backup.encryption import NotEncrypted
+from kvstore.backup.frames import BackupDamaged
+from kvstore.base.times import format_ms
+from kvstore.cli import failure
+from kvstore.cli.backups.restore_run import REVISION_GAP
+from kvstore.cli.backups.restore_scope import Selection
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note
+
+
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """A cut whose chain was read. The chain is not kept: those of many keyspaces do not fit in memory."""
+
+    series: Series
+    cut: Cut
+    revision: int  # the highest in the chain
+    size: int  # of the chain's records
+
+
+def stop_if_interrupted() -> None:
+    """For long blocking work: Ctrl-C cancels the task, which otherwise takes effect only at its next await."""
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError
+
+
+@contextmanager
+def naming_intact(archive: ArchiveView, keyspace: str, time_ms: int | None) -> Iterator[None]:
+    """Turn damage to a keyspace's chain into an error that says which earlier time can be restored."""
+    try:
+        yield
+    except (BackupDamaged, NotEncrypted) as error:
+        intact_ms = archive.newest_intact_ms(keyspace, time_ms, lambda _size: stop_if_interrupted())
+        intact = None if intact_ms is None else format_ms(intact_ms)
+        hint = f"is intact up to --at {intact}" if intact else "has no earlier cut that is intact"
+        raise CommandFailed(
+            "DAMAGED",
+            str(error),
+            hint=f"keyspace {keyspace} {hint}; --only restores others; kvctl archive list --check shows all losses",
+            fields={"keyspace": keyspace, "newest_intact": intact},
+        ) from None
+
+
+def choose_cuts(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]) -> list[Chosen]:
+    """In the order of the keyspaces' names."""
+    newest = {span.keyspace.name: span for span in archive.spans()}
+    damage = archive.damage_at(time_ms)
+    # A damaged series has no known name. It cannot be a keyspace that is alive in another series at the time.
+    if damage and (not only or any(name not in newest or newest[name].ended for name in only)):
+        raise CommandFailed("DAMAGED", damage[0], hint="run kvctl archive verify; --only restores intact keyspaces")
+    for name in only:
+        if name not in newest:
+            hint = f"it holds {', '.join(list(newest)[:20]) or 'none yet'}"
+            raise CommandFailed(
+                "NOT_FOUND", f"the archive has no keyspace {name!r}", hint=hint, exit_code=failure.NOT_FOUND
+            )
+    chosen, subject = [], None
+    try:
+        for subject in sorted(set(only)) or archive.keyspaces(time_ms):
+            with naming_intact(archive, subject, time_ms):
+                chosen.append(_choose(archive, subject, time_ms))
+        if not chosen:
+            raise NotRestorable("the archive has no cut of an existing keyspace")
+    except NotRestorable as error:
+        if damage:
+            raise CommandFailed("DAMAGED", damage[0]) from None
+        nearest = [] if time_ms is None else [format_ms(one) for one in archive.nearest_ms(time_ms, subject)]
+        hints = [f"the nearest --at is {' or '.join(nearest)}"] if nearest else []
+        hints += ["--only leaves out a keyspace"] if subject and not only else []
+        hint = "; ".join([*hints, "kvctl archive list shows the restorable ranges"])
+        raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
+    for problem in damage:
+        note(f"warning: another keyspace is damaged: {problem!r}")
+    return chosen
+
+
+def _choose(archive: ArchiveView, keyspace: str, time_ms: int | None) -> Chosen:
+    series, number = archive.locate(keyspace, time_ms)
+    chain = archive.chain(series, number)
+    revision = max(piece.header.revision for cut in chain for piece in cut.pieces)
+    return Chosen(series, chain[-1], revision, sum(cut.size for cut in chain))
+
+
+def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
+    """Whether the time selects these cuts. It does not if one keyspace's cuts end before it."""
+    try:
+        return all(archive.locate(one.cut.keyspace.name, time_ms) == (one.series, one.cut.number) for one in chosen)
+    except (NotRestorable, BackupDamaged):
+        return False
+
+
+def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:
+    """For a restore without --at, whose user expects everything up to the archive's end. Raises CommandFailed."""
+    _check_replaced(archive, {one.cut.keyspace.cluster for one in chosen}, newest_ms)
+    ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
+    last_ms, grace_ms = max(ends.values()), archive.cluster_at().grace_ms
+    for keyspace in (one.cut.keyspace for one in chosen):
+        # A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only.
+        if (end_ms := ends[keyspace.series]) + grace_ms < last_ms:
+            note(
+                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
+                f"and others until {format_ms(last_ms)}"
+            )
+
+
+def _check_replaced(archive: ArchiveView, restored: set[str], newest_ms: int) -> None:
+    """Release 0.4 let an empty replacement continue an archive, and did not record lineage.
+
+    Revisions tell them apart: a recovered or restored cluster continues far above its predecessor's.
+    """
+    owner = archive.cluster_at()
+    reached: dict[str, tuple[int, int]] = {}  # by cluster: its highest revision, and the time of its last cut
+    for cut in archive.last_cuts():
+        revision, time_ms = reached.get(cut.keyspace.cluster, (0, 0))
+        reached[cut.keyspace.cluster] = max(revision, revision_of(cut)), max(time_ms, cut.time_ms)
+    own = max((reached[cluster][0] for cluster in restored if cluster in reached), default=0)
+    for cluster, (revision, time_ms) in sorted(reached.items(), key=lambda item: -item[1][1]):
+        is_earlier = cluster not in restored and time_ms < newest_ms
+        if not is_earlier or is_related(owner, cluster, []) or not revision or own >= revision + REVISION_GAP:
+            continue
+        ends = [span.to_ms for span in archive.spans() if (span.keyspace.cluster, span.ended) == (cluster, REPLACED)]
+        message = f"the newest cuts are of a cluster that replaced cluster {cluster} without its data"
+        hint = f"--at {format_ms(min(ends, default=time_ms))} restores that cluster"
+        if own <= revision:
+            raise CommandFailed("REFUSED", message, hint=f"{hint}, and --at {format_ms(newest_ms)} its replacement")
+        note(f"warning: {message}; {hint}")
+
+
+def shortfall(archive: ArchiveView, time_ms: int | None, selection: Selection) -> CommandFailed | None:
+    """The error that ends a restore of all keyspaces, after the rest is written."""
+    if missing := archive.without_cut(time_ms):
+        message = f"not restored, because the first base was never completed: {', '.join(missing[:20])}"
+        return CommandFailed("INCOMPLETE", message, hint="all else is restored", fields={"missing": missing})
+    cluster = archive.cluster_at(time_ms)
+    earlier = archive.last_with_policy(cluster) if cluster.only and selection.new_name is None else None
+    if earlier and (
+        (selection.credentials and earlier.policy.credentials) or (selection.limits and earlier.policy.tenants)
+    ):
+        message = "credentials and limits were not restored, because a later follower ran with --only"
+        hint = f"all else is restored; the archive has them as of --at {format_ms(earlier.time_ms)}"
+        return CommandFailed("INCOMPLETE", message, hint=hint)
+    return None
