@@ -77,7 +77,7 @@ class Destination:
                 raise type(error)(f"cannot resume the backup in {self.url}: {error}") from None
             except (BackupDamaged, FileNotFoundError) as error:
                 on_dropped(f"fetching {shape[0]} again: {error}")
-                self._discard(shape[0])
+                self.discard(shape[0])
             else:
                 on_piece(kept[-1])
         return kept
@@ -98,7 +98,7 @@ class Destination:
             raise BackupDamaged("it is a duplicate")
         return info
 
-    def _discard(self, name: str) -> None:
+    def discard(self, name: str) -> None:
         """The piece stays until `seal`, because another run may list it."""
 
     async def seal(self, finished: manifest.Manifest) -> None:

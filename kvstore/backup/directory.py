@@ -43,7 +43,7 @@ class BackupDirectory(Destination):
             partial = set(filter(_is_partial, names))
             self._require_unfinished(sorted(names - partial))
             for name in partial:
-                self._discard(name)
+                self.discard(name)
             self.store.clean(-math.inf)  # whatever the file server's clock says
         except BaseException:
             self._lock.close()
@@ -68,7 +68,7 @@ class BackupDirectory(Destination):
         except OSError as error:
             raise DestinationRefused(f"{self.path} can't be locked: {error.strerror}") from None
 
-    def _discard(self, name: str) -> None:
+    def discard(self, name: str) -> None:
         self.store.delete(name)
 
     async def seal(self, finished: manifest.Manifest) -> None:

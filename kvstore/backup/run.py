@@ -4,14 +4,15 @@ Each response states how much of the requested range the shard holds, so splits,
 of pieces.
 
 Invariant: no key is in two pieces: only gaps are requested, and a piece lies within its requested range.
+Invariant: a keyspace whose snapshot is lost is read again from its start. Only after RESTARTS is it read per shard.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from kvstore.backup.cover import gaps
@@ -28,6 +29,7 @@ from kvstore.base.shards import keyspace_range
 STUCK_SECONDS = 60.0  # give up after this long without a new piece
 TRIES = 4  # per piece, before the keyspaces are listed again: it may be of one that was deleted
 PAUSE_SECONDS = 0.3
+RESTARTS = 2  # per keyspace and run
 
 
 class BackupSource(PieceSource, SnapshotSource, Protocol):
@@ -48,6 +50,7 @@ class BackupRun:
         *,
         bytes_per_second: float,
         compress: bool,
+        on_restart: Callable[[str], None] = lambda _keyspace: None,
     ) -> None:
         self._cluster = cluster
         self._destination = destination
@@ -62,6 +65,8 @@ class BackupRun:
             tries=TRIES,
         )
         self._progressed = time.monotonic()
+        self._restarts: Counter[int] = Counter()
+        self._on_restart = on_restart
         self.pieces: defaultdict[int, list[PieceInfo]] = defaultdict(list)  # by keyspace number
 
     def adopt(self, piece: PieceInfo) -> None:
@@ -96,6 +101,9 @@ class BackupRun:
         except KVError as error:
             await self._on_failure(error)
             return None
+        for keyspace in keyspaces:
+            if self._snapshots.is_lost(keyspace.number, self.pieces[keyspace.number]):
+                await self._restart(keyspace)
         incomplete = [keyspace for keyspace in keyspaces if self._gaps(keyspace.number)]
         for keyspace in incomplete:
             try:
@@ -103,8 +111,18 @@ class BackupRun:
             except (KVError, BackupDamaged) as error:
                 if isinstance(error, Compacted):
                     self._snapshots.problems[keyspace.number] = f"COMPACTED: {error}"
+                    await self._restart(keyspace)
                 await self._on_failure(error)
         return None if incomplete else keyspaces
+
+    async def _restart(self, keyspace: KeyspaceId) -> None:
+        number = keyspace.number
+        if self._restarts[number] < RESTARTS:
+            self._restarts[number] += 1
+            self._on_restart(keyspace.name)
+            await self._snapshots.forget(number)
+            for piece in self.pieces.pop(number, []):
+                self._destination.discard(piece.file)
 
     async def _on_failure(self, error: Exception) -> None:
         if isinstance(error, Forbidden | Unauthenticated | OnlyCopyDamaged):

@@ -87,6 +87,16 @@ class BackupSnapshots:
         await self._renew(number, 0)
         self._names.pop(number, None)
 
+    async def forget(self, number: int) -> None:
+        """The next `position` takes another snapshot."""
+        await self.release(number)
+        self._tokens.pop(number, None)
+        self.problems.pop(number, None)
+
+    def is_lost(self, number: int, pieces: list[PieceInfo]) -> bool:
+        """Whether the pieces differ from the snapshot for no reason that this run knows, as after earlier runs."""
+        return bool(pieces) and number not in self.problems and bool(self.inconsistency(number, pieces))
+
     async def _renew(self, number: int, ttl_ms: int) -> None:
         if number in self._tokens and number in self._names:
             with suppress(KVError):  # a lost snapshot shows when a shard is read, and an unreleased one expires

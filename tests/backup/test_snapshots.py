@@ -199,7 +199,28 @@ def test_a_keyspace_that_is_deleted_during_a_backup_is_left_out(bank, after_firs
     assert len(list(Path("b").iterdir())) == 1 + bank.ctl.json("backup", "verify", "b")["pieces"]
 
 
-def test_a_backup_that_loses_its_snapshot_finishes_per_shard(bank, after_first_piece):
+@pytest.mark.parametrize("loss", ["during the run", "between runs", "of its token"])
+def test_a_backup_that_loses_its_snapshot_reads_the_keyspace_again(bank, after_first_piece, loss):
+    async def lose(run):
+        await run._snapshots._renew(next(iter(run.pieces)), 0)
+        bank.transfer("a", "i")
+        if loss != "during the run":
+            raise CommandFailed("INTERRUPTED", "stopped")
+
+    after_first_piece.append(lose)
+    if loss != "during the run":
+        bank.ctl("backup", "b", "--only", bank.name, exit_code=1)
+    if loss == "of its token":
+        Path("b/snapshots.json").unlink()
+    summary = bank.back_up()
+    assert (summary["per_shard"], summary["kept"], len(list(Path("b").iterdir()))) == ([], 0, 1 + summary["pieces"])
+    with bank.restored() as copy:
+        assert copy.get_many(["a", "i"]) == [b"99", b"101"]
+
+
+def test_a_backup_that_keeps_losing_its_snapshot_finishes_per_shard(bank, after_first_piece, monkeypatch):
+    monkeypatch.setattr("kvstore.backup.run.RESTARTS", 0)
+
     async def lose(run):
         await run._snapshots._renew(next(iter(run.pieces)), 0)
         bank.transfer("a", "i")

@@ -19,11 +19,13 @@ from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
+from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import Advance
 from kvstore.backup.run import BackupRun, Stuck
 from kvstore.backup.store import DirectoryStore, Store, StoreError
 from kvstore.backup.verify import verify
 from kvstore.base.limits import MIB
+from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
@@ -110,12 +112,18 @@ async def take(
                 cluster = await scope.check()
                 with Progress("backing up", total_bytes=None if only else await _bytes_of(rest)) as progress:
                     run = BackupRun(
-                        scope, destination, _counting(progress), bytes_per_second=rate * MIB, compress=not no_compress
+                        scope,
+                        destination,
+                        _counting(progress),
+                        bytes_per_second=rate * MIB,
+                        compress=not no_compress,
+                        on_restart=lambda name: note(f"keyspace {name}: its snapshot is lost, so it is read again"),
                     )
                     kept = await _resume(run, cluster, destination)
                     if hasattr(os, "nice"):
                         os.nice(NICENESS)
                     per_shard = await run.run()
+                reused = sum(piece in run.pieces[piece.header.keyspace] for piece in kept)
                 for name, reason in per_shard.items():
                     note(f"warning: keyspace {name} is consistent only per shard: {reason}")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
@@ -132,17 +140,18 @@ async def take(
         ) from None
     except OSError as error:
         raise CommandFailed("DISK", f"{error.filename or path}: {error.strerror}") from None
-    _print_summary(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
+    _print_summary(target, path, finished, kept=reused, seconds=time.monotonic() - begun)
 
 
-async def _resume(run: BackupRun, cluster: str, destination: Destination) -> int:
-    """Reuse the pieces of an interrupted run, and return their count."""
+async def _resume(run: BackupRun, cluster: str, destination: Destination) -> list[PieceInfo]:
+    """Reuse the pieces of an interrupted run, and return them."""
     now_ms = time.time_ns() // 1_000_000
     kept = await destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
     if kept:
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(one.header.taken_ms for one in kept) / 1_000))
+        when = format_ms(min(one.header.taken_ms for one in kept))
         note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
-    return len(kept)
+        note("their keyspaces may lack later writes; for a backup of the present, use a new location")
+    return kept
 
 
 async def _bytes_of(rest: Rest) -> int | None:
