@@ -30,7 +30,7 @@ from kvstore.base.resume_token import origin_of
 from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
-LINEAGE_FORMAT = 2  # of a ClusterManifest: adds `earlier` and `keyspaces`
+LINEAGE_FORMAT = 2  # of a ClusterManifest: adds `earlier`, `keyspaces`, `pause` and `successor`
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
@@ -46,6 +46,7 @@ _HEAD = re.compile(rb'\{"checksum":"([0-9a-f]{64})",')
 
 Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=253_402_214_400_000)]  # as a Unix time, within the year 9999
 Number = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
+Pause = tuple[Milliseconds, Milliseconds]  # nothing was written between these times: the clock may have jumped
 
 
 class NewerFormat(BackupDamaged):
@@ -119,6 +120,8 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
     policy: PolicyDocument = PolicyDocument()
     earlier: tuple[str, ...] = ()  # the related clusters that were archived here before
     keyspaces: dict[str, str] = {}  # the names of those that are followed, by series; some may have no cut yet
+    pause: Pause = (0, 0)  # does not count towards the retention
+    successor: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z-]{0,64}$(?!\n)")] = ""  # the next history, if closed
 
     @property
     def clusters(self) -> tuple[str, ...]:

@@ -20,7 +20,8 @@ from kvstore.archive.audit import OnRead
 from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
-from kvstore.archive.ownership import Claim, ForeignArchive, choose_history, is_related
+from kvstore.archive.histories import history_at
+from kvstore.archive.ownership import STEP_BACK_MS_MAX, Claim, ForeignArchive, Refused, choose_history, is_related
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
@@ -42,6 +43,7 @@ SURVEY_SECONDS_MAX = 45.0  # each survey leaves a sign of life, well within `own
 RETRY_SECONDS = 1.0  # doubles, up to the interval
 REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
+CLOCK_MARGIN_MS = 100  # between the clocks of two nodes
 RETAIN_SECONDS = 7 * 86_400.0  # of a new archive
 REBASE_BYTES_MIN = 64 * MIB
 REBASE_PIECES = 20_000  # a restore holds a chain's manifests in memory
@@ -76,6 +78,10 @@ class Standing:
     prune_error: str = ""  # why the last attempt to prune failed
 
 
+class _Closing(Exception):
+    """The history is closed, or must be. The follower starts again."""
+
+
 def _no_progress() -> AbstractContextManager[Advance]:
     return nullcontext(lambda _keys, _size: None)
 
@@ -108,17 +114,23 @@ class Follower:
         self._on_read = on_read
         self._calls = asyncio.Semaphore(BLOCKING_CALLS_MAX)
         self._loop = asyncio.get_running_loop()
-        self.is_started = False
-        self._prune_error = ""  # of the last attempt
         self._version = ClusterVersion()
+        self._is_guest = False
+        self._stepped = asyncio.Event()
+        self._warned: dict[str, float] = {}  # when each failing activity was last logged
+        self._leave_history()
+
+    def _leave_history(self) -> None:
+        self.is_started = False
+        self._may_close = True
+        self.left_out: list[str] = []  # the keyspaces that `only` excludes
+        self._prune_error = ""  # of the last attempt
         self._format_kept_until = 0.0  # a follower of release 0.4 stops only if it can read that it was displaced
         self._writers: dict[str, SeriesWriter] = {}  # by series
         self._endings: dict[str, str] = {}  # why a writer's keyspace is gone
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
         self._swept: dict[str, int] = {}  # see `retention.prune`
         self._present_at = self._loop.time()  # when the archive was last seen
-        self._stepped = asyncio.Event()
-        self._warned: dict[str, float] = {}  # when each failing activity was last logged
 
     async def _blocking(self, call: Callable[[], T], /) -> T:
         async with self._calls:
@@ -144,23 +156,28 @@ class Follower:
 
     async def start(self, *, guest: bool = False) -> None:
         """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
+        self._is_guest = guest
         cluster, options = self._cluster, self._options
         survey = await cluster.survey()
+        self._version = ClusterVersion(survey.version)
         now_ms = cluster.time_ms() or self._clock.wall_ms()
         store = await choose_history(
-            cluster, survey, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt
+            cluster, survey, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt, guest=guest
         )
-        self._archive = archive = Archive(store)
-        self._claim = claim = Claim(archive, self._rng, guest=guest)
-        fetcher = Fetcher(cluster, store, self._blocking, bytes_per_second=options.bytes_per_second)
-        shared = Shared(cluster, archive, fetcher, self._blocking, self._clock, self._progress, claim.require_present)
-        self._shared = shared
+        claim, shared = self._enter(store)
+        closed: ClusterManifest | None = None
         while True:
             newest = await self._blocking(claim.read)
+            if newest is not None and newest.successor:
+                logger.warning("the cluster's clock was set back, so cuts continue in history %s", newest.successor)
+                closed, (claim, shared) = newest, self._enter(history_at(self._location, newest.successor))
+                continue
             idle, heads = (
-                await self._blocking(lambda: (archive.idle_record(), archive.heads())) if newest else (None, [])
+                await self._blocking(lambda: (self._archive.idle_record(), self._archive.heads()))
+                if newest
+                else (None, [])
             )
-            self._options = _continuing(options, newest, guest=guest)
+            self._options = _continuing(options, newest or closed, guest=guest)
             known = {one.name for one in survey.keyspaces} | {head.keyspace.name for head in heads}
             if unknown := [name for name in options.only if name not in known]:
                 raise NotFound(f"there is no keyspace {unknown[0]!r}, or you have no grant on it")
@@ -169,14 +186,19 @@ class Follower:
             if newest and newest.cluster == survey.cluster and now_ms < shared.latest_ms + newest.grace_ms:
                 self._format_kept_until = self._loop.time() + newest.grace_ms / 1_000
             with suppress(AlreadyExists):  # another follower wrote first
+                if newest is not None and self._must_close():
+                    self._may_close = bool(await self._blocking(partial(claim.close, self._location, survey.cluster)))
+                    continue
                 await self._record_cluster(survey, always=not guest)
                 break
         assert claim.manifest is not None
         if newest is None:
             logger.info("beginning a new archive")
-        shared.grace_ms, shared.refresh_ms = claim.manifest.grace_ms, claim.manifest.retain_ms // 2
+        shared.grace_ms = claim.manifest.grace_ms
         if shared.latest_ms > shared.now_ms() + CLOCK_WARNING_MS:
             logger.warning("the clock is behind the archive; cuts are labelled %s", format_ms(shared.latest_ms))
+        if abs(shared.now_ms() - self._clock.wall_ms()) > STEP_BACK_MS_MAX:
+            logger.warning("cuts take the cluster's time, %s, which differs from this machine's", format_ms(now_ms))
         if idle is not None:
             shared.unchanged, self._recorded = dict(idle.unchanged), idle.unchanged
         for head in heads:
@@ -185,14 +207,47 @@ class Follower:
         self._adopt(survey)
         self.is_started, self._present_at = True, self._loop.time()
 
+    def _enter(self, store: Store) -> tuple[Claim, Shared]:
+        cluster, blocking, rate = self._cluster, self._blocking, self._options.bytes_per_second
+        self._archive = archive = Archive(store)
+        self._claim = claim = Claim(archive, self._rng, guest=self._is_guest)
+        fetcher = Fetcher(cluster, store, blocking, bytes_per_second=rate)
+        self._shared = Shared(cluster, archive, fetcher, blocking, self._clock, self._progress, claim.require_present)
+        return claim, self._shared
+
+    def _must_close(self) -> bool:
+        """Only the cluster's clock closes a history. With older nodes, each follower uses its own."""
+        now_ms = self._cluster.time_ms()
+        is_behind = now_ms is not None and self._shared.latest_ms > now_ms + STEP_BACK_MS_MAX
+        return is_behind and self._may_close and self._version.allows(Feature.LINEAGE)
+
+    async def _in_open_history(self, work: Callable[[], Awaitable[None]]) -> None:
+        for _ in range(CATCH_UP_STEPS_MAX):
+            try:
+                return await work()
+            except _Closing:
+                self._leave_history()
+                await self._persist("start", partial(self.start, guest=self._is_guest))
+        raise StoreError("the cluster's clock keeps jumping")
+
     async def step(self) -> None:
         """One round of all keyspaces. Failures that may pass are logged. Raises Superseded or Refused."""
+        await self._in_open_history(self._step_all)
+
+    async def _step_all(self) -> None:
         await self._try("cluster", self._survey)
         await asyncio.gather(*(self._advance(series) for series in list(self._writers)))
         await self._try("idle keyspaces", self._record_idle)
 
     async def run(self) -> None:
         """Until cancelled. Raises Superseded, Refused or KeyMismatch."""
+        while True:
+            try:
+                await self._run()
+            except _Closing:
+                self._leave_history()
+
+    async def _run(self) -> None:
         while not self.is_started:
             try:
                 await self.start()
@@ -220,7 +275,18 @@ class Follower:
         await self.start(guest=True)
         await self._cut_with_requests(base=base)
         await self.repair(self._on_read)
+        await self._outwait()
         return [writer.head for writer in self._writers.values() if writer.head is not None]
+
+    async def _outwait(self) -> None:
+        """Until any later cut gets a time after `latest_ms`. Otherwise that time could restore later writes."""
+        ahead_ms = self._shared.latest_ms - self._shared.now_ms()
+        if ahead_ms > STEP_BACK_MS_MAX:
+            latest = format_ms(self._shared.latest_ms)
+            raise Refused(f"the cuts are stored, but --at cannot select them: the clock is far behind {latest}")
+        if ahead_ms > CLOCK_WARNING_MS:
+            logger.warning("waiting %.0f s for the clock to pass the time of the cuts", ahead_ms / 1_000)
+        await asyncio.sleep(max(0, ahead_ms + CLOCK_MARGIN_MS) / 1_000)
 
     async def repair(self, on_read: OnRead | None = None) -> None:
         """Check each newest chain like `check`, and replace those that are damaged. `run` must not be running."""
@@ -255,6 +321,9 @@ class Follower:
 
     async def catch_up(self) -> None:
         """Return once all that was acknowledged before the call is restorable. `run` must not be running."""
+        await self._in_open_history(self._catch_up_all)
+
+    async def _catch_up_all(self) -> None:
         tasks = Tasks()
 
         async def all_keyspaces() -> None:
@@ -409,6 +478,8 @@ class Follower:
                 writer.wanted = int(found["number"])
         survey = await self._cluster.survey()
         await self._require_relation(newest, survey)
+        if newest.successor or self._must_close():
+            raise _Closing
         try:
             await self._record_cluster(survey)
         except AlreadyExists:
@@ -418,6 +489,7 @@ class Follower:
 
     def _adopt(self, survey: Survey) -> None:
         listed = {keyspace.series: keyspace for keyspace in survey.keyspaces}
+        self.left_out = [keyspace.name for keyspace in survey.keyspaces if not self._is_followed(keyspace)]
         for series, keyspace in listed.items():
             self._add_writer(keyspace)
             if series in self._writers:
@@ -468,10 +540,14 @@ class Follower:
         if always and newest is not None:  # another cluster may have created the history since it was chosen
             await self._require_relation(newest, survey)
         assert options.retain is not None
+        shared = self._shared
+        shared.retain_ms = int(options.retain * 1_000)
+        shared.label()  # notices a pause
+        shared.pause = retention.main_pause(shared.pause, newest.pause if newest else (0, 0), shared.retain_ms)
         fields: dict[str, Any] = {
             "format": newest.format if newest else cuts.FORMAT,
             "interval_ms": int(options.interval * 1_000),
-            "retain_ms": int(options.retain * 1_000),
+            "retain_ms": shared.retain_ms,
             "only": options.only,
             "cluster": survey.cluster,
         }
@@ -481,10 +557,11 @@ class Follower:
             fields["format"] = cuts.LINEAGE_FORMAT
         if fields["format"] == cuts.LINEAGE_FORMAT:
             fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}
+            fields["pause"] = shared.pause
         if not options.only:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
         if always or newest is None or any(getattr(newest, name) != value for name, value in fields.items()):
-            time_ms = self._shared.label(after=newest.time_ms if newest else 0)
+            time_ms = shared.label(after=newest.time_ms if newest else 0)
             await self._blocking(partial(self._claim.append, time_ms, fields))
             if newest is not None and newest.cluster != survey.cluster:
                 logger.warning("cluster %s continues the archive of cluster %s", survey.cluster, newest.cluster)
@@ -524,7 +601,8 @@ class Follower:
 
     async def _prune(self) -> None:
         newest = await self._blocking(self._claim.require)  # a later follower may retain more
-        cutoff_ms = self._shared.now_ms() - newest.retain_ms
+        now_ms = min(self._shared.label(), self._shared.now_ms())
+        cutoff_ms = retention.cutoff(now_ms, newest.retain_ms, self._shared.pause)
         try:
             pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
             if pruned.files:

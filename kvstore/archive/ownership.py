@@ -7,6 +7,8 @@ which is safe: every manifest is created only if absent.
 Invariant: nothing is written for a cluster that is not related to the history.
 Invariant: a descendant does not displace a cluster that is still being archived. It may be a copy for testing.
 Invariant: a former owner is never refused. A copy may have taken over while its follower was stopped.
+Invariant: only a follower moves a history to another cluster. A single cut, as from a copy's cron job, never does.
+Invariant: the times in a history never go back. When the clock is set far back, a successor takes the history's place.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ import random
 from contextlib import suppress
 from functools import partial
 from typing import Any
+
+from msgspec.structs import asdict
 
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, NoArchive
@@ -35,6 +39,8 @@ SILENCE_INTERVALS = 2  # without a write for this long, a history's follower is 
 SILENCE_MARGIN_MS = 2_000
 SILENCE_MS_MAX = 120_000
 EARLIER_MAX = 64
+STEP_BACK_MS_MAX = 300_000  # after a smaller step of the clock, the times of cuts stand still until it has caught up
+HISTORIES_MAX = 16  # a clock that keeps jumping starts no more
 GONE = "the archive is gone: mount its volume again, or restart the follower to begin a new archive"
 
 
@@ -54,20 +60,25 @@ class ForeignArchive(Refused):
     """The archive belongs to another cluster."""
 
 
+class NotContinued(ForeignArchive):
+    """A cut on request met the archive of a related cluster."""
+
+
 async def choose_history(
-    cluster: Cluster, survey: Survey, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool
+    cluster: Cluster, survey: Survey, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool, guest: bool
 ) -> Store:
-    """The history to continue, or an empty one. Raises Refused."""
+    """The history to continue, an empty one, or a closed one whose successor is empty. Raises Refused."""
     histories, unreadable = await blocking(partial(_newest_manifests, store))
     if not histories:
         if unreadable:
             raise next(iter(unreadable.values()))
         if others := await blocking(store.list):
             if await blocking(partial(has_files, store)):  # another follower has just begun
-                return await choose_history(cluster, survey, store, blocking, now_ms=now_ms, adopt=adopt)
+                return await choose_history(cluster, survey, store, blocking, now_ms=now_ms, adopt=adopt, guest=guest)
             raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
         return store
-    for newest, archive in histories.values():
+    current = [(newest, archive) for newest, archive in histories.values() if newest.successor not in histories]
+    for newest, archive in current:
         if newest.cluster == survey.cluster:
             return archive.store
     adopted = adopted_id(survey.cluster, histories)
@@ -76,8 +87,10 @@ async def choose_history(
             raise unreadable[history]
     ancestors = await cluster.ancestors()
     problem = f"it belongs to cluster {next(iter(histories.values()))[0].cluster}, and this is cluster {survey.cluster}"
-    for newest, archive in histories.values():
+    for newest, archive in current:
         if is_related(newest, survey.cluster, ancestors):
+            if guest:
+                raise NotContinued(f"it belongs to cluster {newest.cluster}, and this is cluster {survey.cluster}")
             if not await is_followed(archive, newest, blocking, now_ms):
                 return archive.store
             problem = f"cluster {newest.cluster} is still being archived there, and this is cluster {survey.cluster}"
@@ -95,7 +108,7 @@ def is_related(newest: ClusterManifest, cluster: str, ancestors: list[str]) -> b
 
 
 def _newest_manifests(store: Store) -> tuple[dict[str, tuple[ClusterManifest, Archive]], dict[str, Exception]]:
-    """By history, the latest first; and why the others have none. One history never stops another."""
+    """By history, open and late ones first; and why the others have none. One history never stops another."""
     found: dict[str, tuple[ClusterManifest, Archive]] = {}
     unreadable: dict[str, Exception] = {}
     for history, files in histories_in(store).items():
@@ -105,7 +118,7 @@ def _newest_manifests(store: Store) -> tuple[dict[str, tuple[ClusterManifest, Ar
             unreadable[history] = NotAnArchive("the location is not empty, and holds no manifest of an archive")
         except (BackupDamaged, KeyMismatch) as error:
             unreadable[history] = error
-    return dict(sorted(found.items(), key=lambda item: -item[1][0].time_ms)), unreadable
+    return dict(sorted(found.items(), key=lambda item: (bool(item[1][0].successor), -item[1][0].time_ms))), unreadable
 
 
 async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
@@ -147,6 +160,8 @@ class Claim:
         if newest is not None and fields["format"] >= cuts.LINEAGE_FORMAT:
             earlier = [one for one in newest.clusters if one != fields["cluster"]]
             fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
+        if newest is not None and newest.successor:  # a rival has just closed it
+            fields = {**fields, "format": newest.format, "successor": newest.successor}
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
         manifest = cuts.sealed(
             ClusterManifest(
@@ -161,6 +176,17 @@ class Claim:
         put(archive.store, cuts.cut_name(CLUSTER, manifest.number), cuts.encode(manifest))
         archive.id, self.manifest = manifest.archive, manifest
         return manifest
+
+    def close(self, location: Store, cluster: str) -> ClusterManifest | None:
+        """Name a successor, unless the location has too many histories. Raises AlreadyExists."""
+        newest, taken = self.manifest, histories_in(location)
+        assert newest is not None
+        if len(taken) >= HISTORIES_MAX:
+            return None
+        own = ("checksum", "archive", "time_ms", "number", "previous", "follower")
+        fields = {name: value for name, value in asdict(newest).items() if name not in own}
+        fields |= {"format": cuts.LINEAGE_FORMAT, "successor": adopted_id(cluster, taken)}
+        return self.append(max(self._archive.latest_ms(), newest.time_ms + 1), fields)
 
     def _next_number(self) -> int:
         """Skips damaged manifests only. An intact one is a rival's, which the next write must collide with."""

@@ -32,6 +32,22 @@ async def has_outdated_follower(backend: Backend, keys: Keys, blocking: Blocking
     return False
 
 
+def keys_in_use(backend: Backend, keys: Keys | None) -> Keys | None:
+    """For a guest, which must write what the follower can read and not revive an old key. Blocks.
+
+    The first key is the one of the latest ClusterManifest: every follower writes one at its start.
+    """
+    if keys is None or len(keys.ids) == 1:
+        return keys
+    found = []
+    for history, store in histories_in(EncryptedStore(backend, keys)).items():
+        with suppress(NoArchive, BackupDamaged, KeyMismatch, FileNotFoundError):  # the guest reports these
+            newest = Archive(store).intact_cluster()
+            key = _key_of(backend, folder_of(history) + cut_name(CLUSTER, newest.number))
+            found.append((not newest.successor, newest.time_ms, key or ""))
+    return keys.with_first(max(found)[2]) if found else keys
+
+
 def _key_of(backend: Backend, name: str) -> str | None:
     return key_id_of(backend.read(name))
 

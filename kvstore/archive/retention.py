@@ -4,6 +4,7 @@ These may run in several processes at once, beside a follower, and be killed at 
 
 Invariant: a series' floor is raised before anything below it is deleted, and only to a base whose files are all there.
 Invariant: a piece above the floor is deleted only if the manifest with its number exists and does not name it.
+Invariant: a clock that jumps forward expires nothing, because the retention does not count the pause that it leaves.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.archive import cuts, merge
 from kvstore.archive.catalog import Archive, Series
-from kvstore.archive.cuts import CLUSTER, Cut
+from kvstore.archive.cuts import CLUSTER, Cut, Pause
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.scratch import ScratchFailed
@@ -25,6 +26,7 @@ from kvstore.backup.store import AlreadyExists, Store, StoreError, put
 
 DELETED = "the keyspace was deleted"
 LISTED_CUTS = 1_000  # the names of this many cuts' pieces are in memory at once
+PAUSE_MS_MIN = 300_000
 
 
 @dataclass(slots=True)
@@ -87,6 +89,19 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
         attempt.discard(store)
         return None
     return base
+
+
+def main_pause(one: Pause, other: Pause, retain_ms: int) -> Pause:
+    """The longer one, unless the retention has passed it. A sum would never prune an archive that is cut only daily."""
+    earlier, later = sorted((one, other))
+    has_passed = earlier[1] <= later[1] - retain_ms
+    return later if has_passed or later[1] - later[0] >= earlier[1] - earlier[0] else earlier
+
+
+def cutoff(now_ms: int, retain_ms: int, pause: Pause) -> int:
+    """The earliest time that must stay restorable."""
+    start_ms, end_ms = pause
+    return now_ms - retain_ms - (end_ms - start_ms if now_ms - retain_ms < end_ms else 0)
 
 
 def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dict[str, int] | None = None) -> Pruned:

@@ -20,8 +20,8 @@ from kvstore.archive import cuts
 from kvstore.archive.audit import Audit, Loss, OnRead
 from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
-from kvstore.archive.cuts import Cut, KeyspaceInfo
-from kvstore.archive.retention import DELETED, Attempt
+from kvstore.archive.cuts import Cut, KeyspaceInfo, Pause
+from kvstore.archive.retention import DELETED, PAUSE_MS_MIN, Attempt, main_pause
 from kvstore.backup.encryption import WrongKey
 from kvstore.backup.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.backup.frames import BackupDamaged
@@ -54,17 +54,26 @@ class Shared:
     clock: Clock
     progress: Callable[[], AbstractContextManager[Advance]]  # of a base
     require_present: Callable[[], None]  # blocks; raises unless the archive is still at its location
-    refresh_ms: int = 0  # even an idle keyspace gets a cut this often, so that its old files can be pruned
+    retain_ms: int = 0
     grace_ms: int = 0
     latest_ms: int = 0  # of all labels
     unchanged: dict[str, tuple[int, int]] = field(default_factory=dict)  # as in IdleRecord
+    pause: Pause = (0, 0)  # as in ClusterManifest
+
+    @property
+    def refresh_ms(self) -> int:
+        """Even an idle keyspace gets a cut this often, so that its old files can be pruned."""
+        return self.retain_ms // 2
 
     def now_ms(self) -> int:
         return self.cluster.time_ms() or self.clock.wall_ms()
 
     def label(self, *, after: int = 0) -> int:
         """The cluster's time, except that it never goes back."""
-        self.latest_ms = max(self.latest_ms, self.now_ms(), after + 1)
+        now_ms = self.now_ms()
+        if 0 < self.latest_ms < now_ms - PAUSE_MS_MIN:
+            self.pause = main_pause(self.pause, (self.latest_ms, now_ms), self.retain_ms)
+        self.latest_ms = max(self.latest_ms, now_ms, after + 1)
         return self.latest_ms
 
 

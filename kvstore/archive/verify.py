@@ -20,7 +20,7 @@ from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, Series, check_link
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, IdleRecord
 from kvstore.backup.cover import Range, gaps, overlap
-from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.encryption import KeyMismatch, WrongKey
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece_files import Advance, fetch_ahead, no_progress
 from kvstore.backup.store import Store
@@ -41,6 +41,7 @@ class Report:
     records: int = 0
     file_bytes: int = 0
     unlisted: int = 0  # pieces
+    wrong_key: str = ""  # the first problem that another key would solve
 
 
 def verify(archive: Archive, *, advance: Advance = no_progress, parallel: int = 1) -> Report:
@@ -95,6 +96,8 @@ class Verification:
             yield
         except (BackupDamaged, KeyMismatch) as error:
             if not series or number >= self._archive.floor(series):
+                if isinstance(error, WrongKey):
+                    self._report.wrong_key = self._report.wrong_key or str(error)
                 self._complain(str(error))
 
     def _check_cluster(self) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from kvstore.archive.audit import Audit, Loss, OnRead
-from kvstore.archive.catalog import SKIPPED_MAX, Archive, Chain, Gap, Series, Span
+from kvstore.archive.catalog import SKIPPED_MAX, Archive, Chain, Gap, NotRestorable, Series, Span
 from kvstore.archive.cuts import (
     CLUSTER,
     LINEAGE_FORMAT,
@@ -175,6 +175,13 @@ class ArchiveView(Archive):
                 if (number := loss.first - 1 if loss else numbers[-1]) >= max(numbers.start, span.first):
                     return self.cut(span.keyspace.series, number).time_ms
         return None
+
+    def was_pruned(self, keyspace: str, time_ms: int | None) -> bool:
+        """Whether the chain of that cut has been pruned since the archive was listed."""
+        with suppress(NotRestorable, BackupDamaged):
+            series, number = self.locate(keyspace, time_ms)
+            return next(Audit(self, series).chains(number, number)).start < self.floor(series.id)
+        return False
 
     def highest_revisions(self) -> dict[str, tuple[int, int]]:
         """By keyspace name: the highest revision in any cut, and that cut's time."""

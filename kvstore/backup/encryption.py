@@ -79,6 +79,7 @@ class Keys:
     def __init__(self, keys: Sequence[bytes]) -> None:
         assert keys
         assert all(len(key) == KEY_BYTES for key in keys)
+        self._keys = keys
         self._wrapping = {_derive(key, b"id")[:8].hex(): _derive(key, b"wrap") for key in keys}
         self.ids = tuple(self._wrapping)  # not secret
 
@@ -101,6 +102,10 @@ class Keys:
         if not keys:
             raise InvalidKeyFile(f"{path} holds no key")
         return cls(keys)
+
+    def with_first(self, key_id: str) -> Keys:
+        """The same keys, of which the given one encrypts."""
+        return Keys(sorted(self._keys, key=lambda key: Keys([key]).ids[0] != key_id))
 
     def wrap(self, file_key: bytes) -> bytes:
         """The header of a file."""

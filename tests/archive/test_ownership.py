@@ -9,7 +9,7 @@ import pytest
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import ForeignArchive, NotAnArchive
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued
 from kvstore.archive.view import ArchiveView
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
@@ -89,6 +89,18 @@ async def test_a_restored_copy_continues_the_archive_only_once_the_original_has_
     assert (world.contents()["a"], world.archive.cluster_at().clusters) == ("copy", ("first", "copy"))
     await beside(world, "sibling", restored_from=["first"]).started()
     assert (world.contents()["a"], list(histories_in(world.store))) == ("sibling", ["main"])
+
+
+@in_virtual_time
+async def test_a_cut_on_request_does_not_hand_the_archive_to_a_restored_copy(world):
+    await world.started()
+    await asyncio.sleep(DAY)
+    files, copy = dict(world.store.files), beside(world, "copy", restored_from=["first"])
+    with pytest.raises(NotContinued):
+        await copy.follower().cut()
+    assert world.store.files == files
+    await copy.started()
+    assert len(await copy.follower().cut()) == 1
 
 
 @in_virtual_time

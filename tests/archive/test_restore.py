@@ -269,7 +269,7 @@ def test_the_printed_way_to_resume_works_with_a_keyspace_whose_cuts_end_early(ct
 
 
 @pytest.mark.parametrize("same_name", [True, False])
-@pytest.mark.parametrize(("revision", "outcome"), [(0, "REFUSED"), (9, "warning"), (10**13, None)])
+@pytest.mark.parametrize(("revision", "outcome"), [(0, "REFUSED"), (9, "warning"), (10**13, "took over")])
 def test_a_replacement_that_release_0_4_archived_does_not_hide_the_lost_cluster(
     ctl, made, same_name, revision, outcome
 ):
@@ -280,7 +280,7 @@ def test_a_replacement_that_release_0_4_archived_does_not_hide_the_lost_cluster(
     made.set_cluster(NOW_MS + 2 * STEP_MS)
     made.keyspace(lost.info.name if same_name else next(NAMES), 1).add(revision=revision, time_ms=NOW_MS + 3 * STEP_MS)
     printed = ctl("restore", "arc", exit_code=1 if outcome == "REFUSED" else 0).stderr
-    assert (f"--at {at(1)} restores that cluster" in printed) == (outcome is not None)
+    assert f"--at {at(1)} restores that cluster" in printed
     if outcome == "REFUSED":
         assert f"--at {at(3)} its replacement" in printed
         assert ctl.json("restore", "arc", "--at", at(3), "--as", next(NAMES))["records"] == 0

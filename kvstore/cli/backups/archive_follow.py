@@ -15,7 +15,8 @@ from typing import Any
 import click
 
 from kvstore.archive.follower import Follower, Options
-from kvstore.archive.ownership import ForeignArchive, NotAnArchive, Refused, Superseded
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, Refused, Superseded
+from kvstore.archive.rekey import keys_in_use
 from kvstore.backup.fetch import Advance
 from kvstore.backup.store import EncryptedStore, StoreError
 from kvstore.base.clock import SystemClock
@@ -34,7 +35,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
-from kvstore.cli.render import counted, print_json, visible
+from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -46,6 +47,8 @@ _REFUSAL_HINTS = {
     NotAnArchive: "choose an empty directory or prefix",
     ForeignArchive: "if this cluster replaces that one, run kvctl restore first; otherwise choose another location, "
     "or start a separate history with kvctl archive follow --adopt",
+    NotContinued: "if this cluster replaces that one, start kvctl archive follow first; a copy for testing needs its "
+    "own location",
 }
 
 logger = logging.getLogger("kvstore.archive")
@@ -179,10 +182,12 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
     with _log_lines(logging.WARNING):
         async with _follower(target, url, Options(bytes_per_second=rate * MIB), storage, monitored=False) as follower:
             heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
-            at = format_ms(follower.latest_ms)
+            at, left_out = format_ms(follower.latest_ms), follower.left_out
+    if left_out:
+        note(f"warning: no cut of {visible(', '.join(left_out[:20]))}: the archive's follower was started with --only")
     if target.json:
         cuts = {head.keyspace.name: {"time": format_ms(head.time_ms), "number": head.number} for head in heads}
-        print_json({"url": url, "at": at, "cuts": cuts})
+        print_json({"url": url, "at": at, "cuts": cuts, "left_out": left_out})
     else:
         click.echo(f"{counted(len(heads), 'keyspace')} can be restored with --at {at}")
 
@@ -206,9 +211,10 @@ async def _follower(
                 await register(rest, url, options.interval, options.only)
             backend = storage.backend(url)
             await stack.enter_async_context(writing(target, backend, url))
+            keys = storage.keys if monitored else await in_daemon_thread(lambda: keys_in_use(backend, storage.keys))
             yield Follower(
                 cluster,
-                EncryptedStore(backend, storage.keys),
+                EncryptedStore(backend, keys),
                 options,
                 clock=SystemClock(),
                 rng=random.SystemRandom(),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any
 
 import click
@@ -75,12 +76,22 @@ def _read(history: str, view: ArchiveView, on_read: OnRead | None) -> _History:
     lost = view.check(on_read)
     endless = [span.gap.reason for span in view.spans() if span.gap and span.gap.to_ms is None]
     damage = [*lost, *view.damage_at(0), *endless, view.cluster_damage()]
-    return _History(history, view.cluster_at(), view.spans(), view.without_cut(), list(filter(None, damage)))
+    spans = list(view.spans())
+    # A deletion is noticed at the next survey, which may come after the first cut of a new keyspace with that name.
+    spans[:-1] = [
+        replace(span, to_ms=min(span.to_ms, later.from_ms - 1))
+        if span.ended and later.keyspace.name == span.keyspace.name
+        else span
+        for span, later in pairwise(spans)
+    ]
+    return _History(history, view.cluster_at(), spans, view.without_cut(), list(filter(None, damage)))
 
 
 def _print(history: _History, *, titled: bool) -> None:
-    if titled:
+    if titled or history.cluster.successor:
         click.echo(visible(f"history {history.id}, of cluster {history.cluster.cluster}"))
+    if history.cluster.successor:
+        click.echo(f"closed because the clock was set back; newer cuts are in history {history.cluster.successor}")
     several = len({span.keyspace.cluster for span in history.spans}) > 1
     rows: list[list[object]] = []
     for span in history.spans:
@@ -99,6 +110,7 @@ def _history_json(history: _History) -> dict[str, Any]:
         "id": history.id,
         "cluster": history.cluster.cluster,
         "retain_seconds": history.cluster.retain_ms // 1_000,
+        "successor": history.cluster.successor or None,
         "without_cut": history.without_cut,
         "problems": history.damage,
     }

@@ -55,10 +55,11 @@ async def prune(
 
     def work() -> retention.Pruned:
         archive = Archive(storage.open_history(url, history))
-        retain_ms = archive.cluster_at().retain_ms if retain is None else retain.seconds * 1_000
+        newest = archive.cluster_at()
+        retain_ms = newest.retain_ms if retain is None else retain.seconds * 1_000
         # Neither clock alone can expire a cut early: not this machine's, and not the one that labelled the cuts.
         now_ms = min(time.time_ns() // 1_000_000, archive.latest_ms())
-        return retention.prune(archive, now_ms - retain_ms, dry_run=dry_run)
+        return retention.prune(archive, retention.cutoff(now_ms, retain_ms, newest.pause), dry_run=dry_run)
 
     try:
         pruned = await in_daemon_thread(work)

@@ -7,6 +7,7 @@ import click
 from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.histories import FIRST, histories_in
 from kvstore.archive.verify import Report, Verification
+from kvstore.backup.encryption import WrongKey
 from kvstore.backup.store import Store
 from kvstore.cli import failure
 from kvstore.cli.backups.backup import SHOWN_MAX
@@ -54,6 +55,8 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
     else:
         for problem in problems[:SHOWN_MAX]:
             click.echo(problem if problem.isprintable() else ascii(problem))
+    if report.wrong_key:
+        raise CommandFailed(WrongKey.code, report.wrong_key, hint="add that key to the key file, and verify again")
     if problems:
         count = counted(len(problems), "problem")
         raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {problems[0]}")

@@ -36,9 +36,11 @@ from kvstore.cli.backups.restore_cuts import (
     check_newest,
     choose_cuts,
     naming_intact,
+    pruned,
     selects,
     shortfall,
     stop_if_interrupted,
+    warn_of_early_ends,
 )
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import KeyspaceSource, Source
@@ -90,6 +92,7 @@ def archive_source(
     if at_ms is None:
         at_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
         check_newest(archive, chosen, at_ms)
+    warn_of_early_ends(archive, chosen, time_ms)
     try:
         yield Source(
             replace(manifest, pieces=_verified(archive, chosen, contents)),
@@ -100,6 +103,11 @@ def archive_source(
             clusters=(archive.cluster_at().cluster,),
             incomplete=None if selection.only else shortfall(archive, time_ms, selection),
         )
+    except BackupDamaged:
+        for cut in (one.cut for one in chosen):
+            if archive.was_pruned(cut.keyspace.name, cut.time_ms):
+                raise pruned(cut.keyspace.name) from None
+        raise
     except ScratchFailed as error:
         raise CommandFailed("DISK", str(error)) from None
     finally:

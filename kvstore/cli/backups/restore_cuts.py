@@ -41,12 +41,19 @@ def stop_if_interrupted() -> None:
         raise asyncio.CancelledError
 
 
+def pruned(keyspace: str) -> CommandFailed:
+    hint = "stop the follower or raise its --retain, then restore a later time into empty keyspaces"
+    return CommandFailed("NOT_RESTORABLE", f"the cut of keyspace {keyspace} was pruned during the restore", hint=hint)
+
+
 @contextmanager
 def naming_intact(archive: ArchiveView, keyspace: str, time_ms: int | None) -> Iterator[None]:
     """Turn damage to a keyspace's chain into an error that says which earlier time can be restored."""
     try:
         yield
     except (BackupDamaged, NotEncrypted) as error:
+        if archive.was_pruned(keyspace, time_ms):
+            raise pruned(keyspace) from None
         intact_ms = archive.newest_intact_ms(keyspace, time_ms, lambda _size: stop_if_interrupted())
         intact = None if intact_ms is None else format_ms(intact_ms)
         hint = f"is intact up to --at {intact}" if intact else "has no earlier cut that is intact"
@@ -109,11 +116,18 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
 def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:
     """For a restore without --at, whose user expects everything up to the archive's end. Raises CommandFailed."""
     _check_replaced(archive, {one.cut.keyspace.cluster for one in chosen}, newest_ms)
+    if (newest := archive.cluster_at()).successor:
+        note(f"warning: this history is closed; newer cuts are in history {newest.successor}")
+
+
+def warn_of_early_ends(archive: ArchiveView, chosen: list[Chosen], time_ms: int | None) -> None:
+    """A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only."""
     ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
-    last_ms, grace_ms = max(ends.values()), archive.cluster_at().grace_ms
+    last_ms, cluster = max(ends.values()), archive.cluster_at(time_ms)
     for keyspace in (one.cut.keyspace for one in chosen):
-        # A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only.
-        if (end_ms := ends[keyspace.series]) + grace_ms < last_ms:
+        is_left_out = cluster.follower and cluster.only and keyspace.name not in cluster.only
+        end_ms = ends[keyspace.series]
+        if end_ms + (0 if is_left_out else cluster.grace_ms) < min(last_ms, time_ms or last_ms):
             note(
                 f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
                 f"and others until {format_ms(last_ms)}"
@@ -132,12 +146,14 @@ def _check_replaced(archive: ArchiveView, restored: set[str], newest_ms: int) ->
         reached[cut.keyspace.cluster] = max(revision, revision_of(cut)), max(time_ms, cut.time_ms)
     own = max((reached[cluster][0] for cluster in restored if cluster in reached), default=0)
     for cluster, (revision, time_ms) in sorted(reached.items(), key=lambda item: -item[1][1]):
-        is_earlier = cluster not in restored and time_ms < newest_ms
-        if not is_earlier or is_related(owner, cluster, []) or not revision or own >= revision + REVISION_GAP:
+        if cluster in restored or time_ms >= newest_ms or not revision:
             continue
         ends = [span.to_ms for span in archive.spans() if (span.keyspace.cluster, span.ended) == (cluster, REPLACED)]
         message = f"the newest cuts are of a cluster that replaced cluster {cluster} without its data"
         hint = f"--at {format_ms(min(ends, default=time_ms))} restores that cluster"
+        if is_related(owner, cluster, []) or own >= revision + REVISION_GAP:  # it may be a copy for testing
+            note(f"the newest cuts are of cluster {owner.cluster}, which took over from cluster {cluster}; {hint}")
+            return
         if own <= revision:
             raise CommandFailed("REFUSED", message, hint=f"{hint}, and --at {format_ms(newest_ms)} its replacement")
         note(f"warning: {message}; {hint}")

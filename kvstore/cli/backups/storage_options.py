@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 import click
 
+from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
-from kvstore.backup.encryption import InvalidKeyFile, Keys
+from kvstore.backup.encryption import InvalidKeyFile, KeyMismatch, Keys
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.location import open_store
 from kvstore.backup.store import Backend, EncryptedStore, Store
 from kvstore.cli import failure
@@ -59,14 +62,19 @@ class Storage:
         if history is not None:
             message, hint = f"{url} has no history {history!r}", f"it has {', '.join(ids) or 'none'}"
             raise CommandFailed("NOT_FOUND", message, hint=hint, exit_code=failure.NOT_FOUND, fields={"histories": ids})
-        message = f"{url} holds the histories of several clusters: {', '.join(ids)}"
+        message = f"{url} holds several histories: {', '.join(one + _closure(found[one]) for one in ids)}"
         hint = "choose one with --history ID; kvctl archive list shows their clusters and times"
         raise CommandFailed("REFUSED", message, hint=hint, fields={"histories": ids})
 
 
-history_option = click.option(
-    "--history", metavar="ID", help="The history to use, if several clusters were archived there with --adopt."
-)
+def _closure(store: Store) -> str:
+    with suppress(BackupDamaged, KeyMismatch):
+        if (newest := Archive(store).newest_cluster()) and newest.successor:
+            return f" (continued in {newest.successor})"
+    return ""
+
+
+history_option = click.option("--history", metavar="ID", help="The history to use, if the archive has several.")
 
 
 def storage_options(command: Callable[..., None]) -> Callable[..., None]:

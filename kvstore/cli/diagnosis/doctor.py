@@ -476,7 +476,8 @@ def _archives(evidence: Evidence) -> Iterator[Finding]:
                 check="archive_replaced",
                 level=WARNING,
                 what=f"the follower of {archive['location']} began another archive there {duration_text(seconds)} ago",
-                why="the earlier cuts are not in it: the location was empty, or a restored copy had taken it over",
+                why="the earlier cuts are not in it: the location was empty, a restored copy had taken it over, or the "
+                "cluster's clock was set back",
                 next=[
                     "if the archive's volume is not mounted, stop the follower, mount it, and start the follower",
                     f"kvctl archive list {url}",
