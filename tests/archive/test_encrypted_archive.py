@@ -24,7 +24,7 @@ OLD, NEW = b"o" * 32, b"n" * 32
 @pytest.fixture(autouse=True)
 def key_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for name, keys in {"old": [OLD], "new": [NEW], "both": [NEW, OLD]}.items():
+    for name, keys in {"old": [OLD], "new": [NEW], "both": [NEW, OLD], "reversed": [OLD, NEW]}.items():
         Path(name).write_text("\n".join(one.hex() for one in keys))
 
 
@@ -80,7 +80,7 @@ def test_follow_rotate_and_restore(place, request):
         with follower(ctl, url, "both") as wait_for_piece:
             kv.put_many({f"secret-{number}": "rotated" for number in (1, 2, 3)})
             wait_for_piece(3)
-            ctl("archive", "verify", url, *key("new"), exit_code=1)
+            assert "WRONG_KEY" in ctl("archive", "verify", url, *key("new"), exit_code=1).stderr
             assert ctl.json("archive", "rekey", url, *key("both"))["changed"] > 0
             kv.delete("secret-4")
             wait_for_piece(1)
@@ -89,6 +89,19 @@ def test_follow_rotate_and_restore(place, request):
         assert (verified["sound"], verified["gaps"]) == (True, 0)
         ctl("restore", url, "--only", "default", "--as", "copy", *key("new"))
         assert ctl("export", "-", "--keyspace", "copy").stdout == ctl("export", "-").stdout
+
+
+@pytest.mark.slow
+def test_a_cut_on_request_keeps_to_the_key_that_the_archive_uses(monkeypatch):
+    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        ctl("archive", "cut", "archive", *key("old"))
+        for given, used in (("both", "old"), ("reversed", "new")):
+            ctl("put", "k", given)
+            ctl("archive", "cut", "archive", *key(given))
+            ctl("archive", "verify", "archive", *key(used))
+            ctl("archive", "rekey", "archive", *key("both"))
 
 
 def test_rekey_fails_while_any_file_needs_another_key(monkeypatch):

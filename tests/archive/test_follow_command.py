@@ -197,6 +197,8 @@ def test_a_secured_cluster_through_one_node(follow, tmp_path):
         Path("reader").write_text(ctl.json("tokens", "rotate", "reader", *root)["token"])
         ctl("put", "k", "1", *root)
         eventually(lambda: contents() == {"k": ("1", False)})
+        ctl("keyspaces", "create", "other", *root)
+        assert "no cut of other" in ctl("archive", "cut", "arc", *root).stderr
 
         follow(ctl.endpoints, *root, closed=address)
         assert first.wait(SECONDS_MAX) == 4

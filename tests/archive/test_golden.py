@@ -1,4 +1,4 @@
-"""An archive of format 1, written by a follower from a real node. Every later version must read it."""
+"""Archives of formats 1 and 2, written by followers from real nodes. Every later version must read them."""
 
 import shutil
 from pathlib import Path
@@ -12,6 +12,8 @@ from kvstore.testing import ThreadedCluster
 from tests.cli.conftest import Kvctl
 
 GOLDEN = Path(__file__).parent / "golden"
+GOLDEN_2 = Path(__file__).parent / "golden-2"  # of a restored cluster whose clock was a day ahead, and then corrected
+SUCCESSOR = "0bfec4f6d5bc"
 DEFAULT = "577ab1bdf0aa9dda"
 OFFLINE = Kvctl("127.0.0.1:1")
 
@@ -33,14 +35,14 @@ def test_its_cuts(number, expected, leases):
         assert (found, [grant.ttl_ms for grant in merge.leases(archive, chain)]) == (expected, leases)
 
 
-def test_manifests_are_still_written_the_same_way():
-    kinds = {"cuts/cluster": cuts.ClusterManifest, "idle": cuts.IdleRecord}
-    names = [name for name in DirectoryStore(GOLDEN).list() if name.endswith(".json")]
-    assert len(names) == 10
-    for name in names:
-        data = (GOLDEN / name).read_bytes()
-        document = cuts.decode(data, kinds.get(name.rpartition("/")[0], cuts.Cut), name)
-        assert cuts.encode(cuts.sealed(document)) == data
+@pytest.mark.parametrize(("folder", "count"), [(GOLDEN, 10), (GOLDEN_2, 12)], ids=["1", "2"])
+def test_manifests_are_still_written_the_same_way(folder, count):
+    kinds = {"cluster": cuts.ClusterManifest, "idle": cuts.IdleRecord}
+    paths = list(folder.rglob("*.json"))
+    assert len(paths) == count
+    for path in paths:
+        document = cuts.decode(path.read_bytes(), kinds.get(path.parent.name, cuts.Cut), path.name)
+        assert cuts.encode(cuts.sealed(document)) == path.read_bytes()
 
 
 def test_its_listing():
@@ -72,3 +74,30 @@ def test_it_is_verified_and_restored(tmp_path):
         assert ctl.json("get", "pod", "--keyspace", "k8s")["value"] == "2"
         rows = [(row["name"], row["kind"], row["quota_bytes"]) for row in ctl.json("keyspaces")]
         assert rows == [("default", "standard", 0), ("k8s", "etcd", 1 << 30)]
+
+
+def test_the_histories_of_format_2(tmp_path):
+    copy = str(shutil.copytree(GOLDEN_2, tmp_path / "archive"))
+    assert OFFLINE.json("archive", "verify", copy)["cuts"] == 4
+    histories = OFFLINE.json("archive", "list", copy)["histories"]
+    assert {one["id"]: one["successor"] for one in histories} == {"main": SUCCESSOR, SUCCESSOR: None}
+    assert f"main (continued in {SUCCESSOR})" in OFFLINE.error("restore", copy, exit_code=1)
+    newest = Archive(DirectoryStore(GOLDEN_2)).cluster_at()
+    assert (len(newest.clusters), round((newest.pause[1] - newest.pause[0]) / 3_600_000)) == (2, 24)
+
+
+@pytest.mark.slow
+def test_each_time_of_format_2_is_restored(tmp_path):
+    copy = str(shutil.copytree(GOLDEN_2, tmp_path / "archive"))
+    choices = {
+        "first cluster": ("main", "--at", "2026-12-28T03:57:04.372Z"),
+        "second cluster": ("main", "--at", "2026-12-28T03:58:07Z"),
+        "clock ahead": ("main",),
+        "clock corrected": (SUCCESSOR,),
+    }
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        for number, (value, choice) in enumerate(choices.items()):
+            printed = ctl("restore", copy, "--as", f"copy{number}", "--history", *choice).stderr
+            assert ctl.json("get", "k", "--keyspace", f"copy{number}")["value"] == value
+            assert (f"newer cuts are in history {SUCCESSOR}" in printed) == (choice[0] == "main")

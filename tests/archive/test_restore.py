@@ -6,13 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.archive import cuts
+from kvstore.archive import cuts, retention
+from kvstore.archive.catalog import Archive
 from kvstore.backup.encryption import Keys
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 from kvstore.base.times import format_ms
+from kvstore.cli.backups import restore_archive
 from kvstore.cli.backups import restore_run as restore
 from kvstore.cli.failure import CommandFailed
 from kvstore.storage.protocol import Record
@@ -295,3 +297,37 @@ def test_limits_that_a_later_follower_left_out_fail_the_restore(ctl, made):
     result = ctl("restore", "arc", exit_code=1)
     assert ("restored 1 key" in result.stdout, f"has them as of --at {at(1)}" in result.stderr) == (True, True)
     ctl("restore", "arc", "--no-limits")
+
+
+@pytest.mark.parametrize("moment", ["verifying", "writing"])
+def test_a_cut_that_is_pruned_during_its_restore_is_not_called_damaged(ctl, made, monkeypatch, moment):
+    shop = made.keyspace(next(NAMES))
+    shop.add({b"k": b"1"})
+    shop.add({b"k": b"2"}, kind="base")
+    owner, name = (restore_archive, "_verified") if moment == "verifying" else (restore.RestoreRun, "write")
+    original = getattr(owner, name)
+
+    def after_pruning(*arguments, **named):
+        assert retention.prune(Archive(made.store), NOW_MS + HOUR_MS).cuts == 1
+        return original(*arguments, **named)
+
+    monkeypatch.setattr(owner, name, after_pruning)
+    assert "was pruned during the restore" in ctl("restore", "arc", "--at", at(1), exit_code=1).stderr
+
+
+@pytest.mark.parametrize("choice", [(), ("--at", at(3))])
+def test_a_keyspace_that_a_later_follower_left_out_is_named_at_once(ctl, made, choice):
+    dropped, kept = next(NAMES), next(NAMES)
+    made.keyspace(dropped, 1).add({b"k": b"1"})
+    made.set_cluster(NOW_MS + 2 * STEP_MS, only=(kept,))
+    made.keyspace(kept, 2).add({b"k": b"1"}, time_ms=NOW_MS + 3 * STEP_MS)
+    assert f"{dropped!r} was archived only until {at(1)}" in ctl("restore", "arc", *choice).stderr
+
+
+def test_the_listed_ranges_of_a_recreated_keyspace_do_not_overlap(offline, made):
+    old = made.keyspace("shop", 1)
+    old.add({b"k": b"1"})
+    old.add(kind="end", reason=retention.DELETED, time_ms=NOW_MS + 3 * STEP_MS)
+    made.keyspace("shop", 2).add({b"k": b"2"}, time_ms=NOW_MS + 2 * STEP_MS)
+    first, second = (one["ranges"][0] for one in offline.json("archive", "list", "arc")["keyspaces"])
+    assert (first["to"], second["from"]) == (format_ms(NOW_MS + 2 * STEP_MS - 1), at(2))

@@ -1,8 +1,11 @@
 """Writing to a server without conditional writes: SeaweedFS, with the conditions removed or refused on the way."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -21,6 +24,15 @@ from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
 from tests.cli.conftest import Kvctl
 
 pytestmark = pytest.mark.slow
+
+ROOT = "root-token-for-tests"
+MAIN = """
+import pytest
+from kvstore.cli.main import kvctl
+from tests.archive.s3_server import imitate
+imitate(pytest.MonkeyPatch(), "ignores")
+kvctl(prog_name="kvctl")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -132,3 +144,31 @@ def test_rekey_takes_the_lock(endpoint, url, monkeypatch, tmp_path):
     imitate(monkeypatch, (501, "NotImplemented"))
     assert Kvctl(endpoint).json("archive", "rekey", url, "--encryption-key-file", f"{tmp_path}/keys")["changed"] == 2
     assert list(EncryptedStore(open_store(url), Keys([new])).read("1.json")) == [b"1"]
+
+
+def test_a_tenant_follows_cuts_and_restores_under_the_lock(url, monkeypatch, tmp_path):
+    imitate(monkeypatch, "ignores")
+    (tmp_path / "root").write_text(ROOT)
+    root, tenant = (("--token-file", str(tmp_path / name)) for name in ("root", "tenant"))
+    with ThreadedCluster(1, root_tokens=(ROOT,)) as cluster, (tmp_path / "log").open("wb") as log:
+        ctl = Kvctl(cluster.endpoints[0])
+        grants = ("--grant", "default:read", "--grant", f"{LOCK_KEYSPACE}:write")
+        ctl("keyspaces", "create", LOCK_KEYSPACE, *root)
+        (tmp_path / "tenant").write_text(ctl.json("tokens", "create", "tenant", *grants, *root)["token"])
+        follow = ("--endpoints", ctl.endpoints, "archive", "follow", url, "--interval", "0.3", "--only", "default")
+        command = [sys.executable, "-c", MAIN, *follow, *tenant]
+        with subprocess.Popen(command, stderr=log, cwd=Path(__file__).parents[2]) as process:
+            try:
+                eventually(lambda: "stored base" in (tmp_path / "log").read_text() or process.poll() is not None)
+                ctl("put", "k", "on request", *root)
+                at = ctl.json("archive", "cut", url, *root)["at"]
+                ctl("put", "k", "last", *root)
+                process.terminate()
+                assert process.wait(60) == 0, (tmp_path / "log").read_text()
+            finally:
+                process.kill()
+        assert ctl.json("archive", "verify", url)["keyspaces"] == 1
+        for name, choice, value in (("then", ("--at", at), "on request"), ("now", (), "last")):
+            ctl("restore", url, "--as", name, *choice, *root)
+            assert ctl.json("get", "k", "--keyspace", name, *root)["value"] == value
+        assert ctl("count", "--keyspace", LOCK_KEYSPACE, *root).stdout.strip() == "0"

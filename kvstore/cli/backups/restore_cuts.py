@@ -113,15 +113,14 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
         return False
 
 
-def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:
-    """For a restore without --at, whose user expects everything up to the archive's end. Raises CommandFailed."""
-    _check_replaced(archive, {one.cut.keyspace.cluster for one in chosen}, newest_ms)
-    if (newest := archive.cluster_at()).successor:
-        note(f"warning: this history is closed; newer cuts are in history {newest.successor}")
+def warn_if_closed(archive: ArchiveView) -> None:
+    if successor := archive.cluster_at().successor:
+        note(f"warning: the times of this history may come from a wrong clock; newer cuts are in history {successor}")
 
 
 def warn_of_early_ends(archive: ArchiveView, chosen: list[Chosen], time_ms: int | None) -> None:
     """A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only."""
+    warn_if_closed(archive)
     ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
     last_ms, cluster = max(ends.values()), archive.cluster_at(time_ms)
     for keyspace in (one.cut.keyspace for one in chosen):
@@ -134,12 +133,13 @@ def warn_of_early_ends(archive: ArchiveView, chosen: list[Chosen], time_ms: int 
             )
 
 
-def _check_replaced(archive: ArchiveView, restored: set[str], newest_ms: int) -> None:
-    """Release 0.4 let an empty replacement continue an archive, and did not record lineage.
+def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:
+    """For a restore without --at, whose user may expect an earlier cluster's data. Raises CommandFailed.
 
-    Revisions tell them apart: a recovered or restored cluster continues far above its predecessor's.
+    Release 0.4 let an empty replacement continue an archive, and did not record lineage. Revisions tell them apart: a
+    recovered or restored cluster continues far above its predecessor's.
     """
-    owner = archive.cluster_at()
+    owner, restored = archive.cluster_at(), {one.cut.keyspace.cluster for one in chosen}
     reached: dict[str, tuple[int, int]] = {}  # by cluster: its highest revision, and the time of its last cut
     for cut in archive.last_cuts():
         revision, time_ms = reached.get(cut.keyspace.cluster, (0, 0))

@@ -20,6 +20,7 @@ from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_archive import parallel_for
+from kvstore.cli.backups.restore_cuts import warn_if_closed
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
@@ -80,6 +81,7 @@ def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Pa
 async def from_archive(url: str, store: Store, keyspace: str, start: bytes, end: bytes, time: datetime) -> Past:
     archive = ArchiveView(store, parallel_for(url))
     chain = await in_daemon_thread(lambda: _resolve(url, archive, keyspace, to_ms(time)))
+    await in_daemon_thread(lambda: warn_if_closed(archive))
 
     async def states() -> AsyncIterator[State]:
         blocks = _blocks(archive, chain, start, end)
