@@ -81,7 +81,9 @@ BUGS = (
         says="A running follower never checks its chain, so it adds increments to one that has lost a file.",
         seen="kvstore 0.4.0",
         patches=(
-            Edit("kvstore.archive.follower:Follower.run", "tasks.spawn(self._keep_checking(LIST_INTERVALS, None))", ""),
+            Edit(
+                "kvstore.archive.follower:Follower._run", "tasks.spawn(self._keep_checking(LIST_INTERVALS, None))", ""
+            ),
         ),
         world=_with_only("damage"),
     ),

@@ -342,12 +342,15 @@ class Follower:
         writer = self._writers[series]
         activity = f"keyspace {writer.keyspace.name}"
         stored = await self._persist(activity, partial(self._blocking, partial(self._archive.series, series)))
+        first = 0  # the first cut that was seen to appear during this call. Lost manifests make any guess unsafe
         for _ in range(CATCH_UP_STEPS_MAX):
             try:
                 is_current = await self._persist(activity, partial(self._step, series))
-            except Overtaken:  # the other writer may have begun the next cut before this call, but not the one after it
+            except Overtaken:  # the other writer may have begun that cut before this call, but not a later one
                 await self._persist(activity, writer.load)
-                is_current = writer.head is not None and writer.head.number >= stored.last + 2
+                number = writer.head.number if writer.head else 0
+                first = first or (number if number > stored.last else 0)
+                is_current = 0 < first < number
             if series not in self._writers or (is_current and not writer.needs_base):
                 return
         raise StoreError(f"{activity}: {_CONTESTED}")

@@ -299,3 +299,16 @@ async def test_a_cut_does_not_take_the_number_of_a_lost_manifest_below_the_newes
     stalled._writers[world.shop.info.series].wanted = 2  # a base does not need the pin that the other has released
     await stalled.catch_up()
     assert (world.contents()["a"], lost in world.store.files) == ("last", False)
+
+
+@in_virtual_time
+async def test_a_cut_on_request_does_not_rely_on_an_earlier_cut_that_follows_lost_manifests(world):
+    await world.cut(await world.started(), a="2")
+    for number in (1, 2):
+        del world.store.files[cuts.cut_name(world.shop.info.series, number)]
+    world.shop.read_seconds = 5
+    earlier = asyncio.ensure_future(world.follower().cut())
+    await asyncio.sleep(1)
+    world.shop.put(a="last")
+    await asyncio.gather(earlier, world.follower().cut())
+    assert world.contents()["a"] == "last"
