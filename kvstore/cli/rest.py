@@ -33,7 +33,7 @@ class Rest:
 
     def __init__(self, endpoints: tuple[str, ...], *, timeout: float, credentials: Credentials | None = None) -> None:
         self._credentials = credentials or Credentials(endpoints)
-        self.endpoints = endpoints
+        self.endpoints = self._given = endpoints  # tried in this order
         self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(timeout, CONNECT_SECONDS))
         self._session: aiohttp.ClientSession | None = None
 
@@ -86,6 +86,16 @@ class Rest:
             hint="Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS",
         )
 
+    async def routes(self) -> Any:
+        """GET /v1/routes. Its nodes become further endpoints, so that a long command outlives those that were given."""
+        answer = await self.get("/v1/routes")
+        known = (*self._given, *(self.url(node["address"]) for node in answer.get("nodes", ()) if node["address"]))
+        self.endpoints = tuple(one for one in dict.fromkeys((*self.endpoints, *known)) if one in known)
+        return answer
+
+    def try_last(self, endpoint: str) -> None:
+        self.endpoints = tuple(sorted(self.endpoints, key=lambda one: one == endpoint))
+
     async def get(self, path: str) -> Any:
         """From the first endpoint that answers. Raises CommandFailed."""
         problem: CommandFailed | None = None
@@ -100,6 +110,7 @@ class Rest:
                     problem = failed
             except NotReached as error:
                 errors.append(error.__cause__ or error)
+                self.try_last(endpoint)
         raise problem or self.unreachable(errors)
 
     async def get_from(self, endpoint: str, path: str) -> Any:
@@ -145,7 +156,9 @@ class Rest:
                 problem = failed
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
                 errors.append(error)  # never connected: certainly not sent
+                self.try_last(endpoint)
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                self.try_last(endpoint)  # it may accept and never answer
                 raise CommandFailed(
                     "TIMEOUT",
                     f"no answer from {endpoint}: {describe(error)}; the change may have been applied",

@@ -172,6 +172,17 @@ def archives(cluster):
         return json.load(response)
 
 
+def test_a_follower_outlives_the_only_node_that_it_was_given(follow):
+    with ThreadedCluster(3) as cluster, cluster.sync_client(timeout=60) as kv:
+        follower = follow(cluster.address("n1"))
+        eventually(lambda: contents() == {})
+        cluster.kill("n1")
+        kv.put("k", "1")
+        eventually(lambda: contents() == {"k": ("1", False)})
+        follower.terminate()
+        assert follower.wait(SECONDS_MAX) == 0
+
+
 def test_a_secured_cluster_through_one_node(follow, tmp_path):
     ca = make_ca()
     node = make_node(ca, "node", ["127.0.0.1"], days=90)

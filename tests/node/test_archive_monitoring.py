@@ -23,6 +23,11 @@ AGE, LIMIT = "kvstore_archive_cut_age_seconds", "kvstore_archive_cut_age_limit_s
 NAMES = {1: "default", 2: "shop"}
 
 
+async def reporting(target, *arguments):
+    async with target.rest() as rest:
+        await report_ages(rest, *arguments)
+
+
 def report(ages, location="/a", interval=30.0):
     return ArchiveReport(location, interval, [CutAge(number, age) for number, age in ages.items()])
 
@@ -149,7 +154,7 @@ async def test_a_follower_reports_and_doctor_names_the_archive_until_it_is_forgo
 
     async with LocalCluster(nodes=1, audit_log=audit) as cluster:
         target = Target(tuple(cluster.endpoints))
-        follower = asyncio.create_task(report_ages(target, "s3://b/my archive/", 30, lambda: {1: 3_600.0}))
+        follower = asyncio.create_task(reporting(target, "s3://b/my archive/", 30, lambda: {1: 3_600.0}))
         await cluster.until(cluster.nodes["n1"].admin.archives.all)
         follower.cancel()
         await asyncio.gather(follower, return_exceptions=True)
@@ -181,7 +186,7 @@ async def test_doctor_reports_a_failed_prune_until_one_succeeds(monkeypatch):
 
     async with LocalCluster(nodes=1) as cluster:
         target = Target(tuple(cluster.endpoints))
-        follower = asyncio.create_task(report_ages(target, "/a", 30, lambda: {1: 0.0}, lambda: standing[-1]))
+        follower = asyncio.create_task(reporting(target, "/a", 30, lambda: {1: 0.0}, lambda: standing[-1]))
         try:
             await cluster.until(findings)
             (what,) = await findings()

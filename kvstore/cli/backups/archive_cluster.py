@@ -43,7 +43,7 @@ class RestCluster:
 
     async def survey(self) -> Survey:
         with self._errors():
-            routes = self._timed(await self._rest.get("/v1/routes"))
+            routes = self._timed(await self._rest.routes())
             cluster = routes["cluster_id"]
             keyspaces = tuple(
                 KeyspaceInfo(

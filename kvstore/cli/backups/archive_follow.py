@@ -36,6 +36,7 @@ from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import counted, note, print_json, visible
+from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -118,19 +119,19 @@ async def follow(
     with _log_lines():
         if ambiguity:
             logger.warning("nothing will be pruned: %s", ambiguity)
-        async with _follower(target, url, options, storage, monitored=True) as follower:
-            await _until(stop, _follow(follower, target, url, interval))
+        async with _follower(target, url, options, storage, monitored=True) as (follower, rest):
+            await _until(stop, _follow(follower, rest, url, interval))
             stop.clear()
             await _last_cut(follower, stop)
         logger.info("stopped")
 
 
-async def _follow(follower: Follower, target: Target, url: str, interval: float) -> None:
+async def _follow(follower: Follower, rest: Rest, url: str, interval: float) -> None:
     await follower.start()
     logger.info("following every %g s into %s", interval, url)
     tasks = Tasks()
     try:
-        tasks.spawn(report_ages(target, url, interval, follower.ages, follower.standing))
+        tasks.spawn(report_ages(rest, url, interval, follower.ages, follower.standing))
         await follower.run()
     finally:
         await tasks.close()
@@ -180,7 +181,8 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
     that is damaged is replaced by a base. The archive's keyspaces and retention stay as they are.
     """
     with _log_lines(logging.WARNING):
-        async with _follower(target, url, Options(bytes_per_second=rate * MIB), storage, monitored=False) as follower:
+        options = Options(bytes_per_second=rate * MIB)
+        async with _follower(target, url, options, storage, monitored=False) as (follower, _):
             heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
             at, left_out = format_ms(follower.latest_ms), follower.left_out
     if left_out:
@@ -195,7 +197,7 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
 @asynccontextmanager
 async def _follower(
     target: Target, url: str, options: Options, storage: Storage, *, monitored: bool
-) -> AsyncIterator[Follower]:
+) -> AsyncIterator[tuple[Follower, Rest]]:
     """Turns the follower's errors into CommandFailed."""
     closed = threading.Event()
 
@@ -210,9 +212,9 @@ async def _follower(
             if monitored:
                 await register(rest, url, options.interval, options.only)
             backend = storage.backend(url)
-            await stack.enter_async_context(writing(target, backend, url))
+            await stack.enter_async_context(writing(target, backend, url, rest))
             keys = storage.keys if monitored else await in_daemon_thread(lambda: keys_in_use(backend, storage.keys))
-            yield Follower(
+            follower = Follower(
                 cluster,
                 EncryptedStore(backend, keys),
                 options,
@@ -222,6 +224,7 @@ async def _follower(
                 progress=_BaseProgress().shown,
                 on_read=pace,
             )
+            yield follower, rest
         except Superseded as error:
             hint = "run one follower per archive; the one that started last continues"
             raise CommandFailed("CONFLICT", f"{url}: {error}", hint=hint, exit_code=failure.CONFLICT) from None

@@ -55,7 +55,7 @@ async def register(rest: Rest, url: str, interval: float, only: Container[str]) 
 
 
 async def report_ages(
-    target: Target,
+    rest: Rest,
     url: str,
     interval: float,
     ages: Callable[[], Mapping[int, float | None]],
@@ -63,20 +63,18 @@ async def report_ages(
 ) -> None:
     """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current."""
     pause, last_failure = FIRST_REPORT_SECONDS, ""
-    async with target.rest() as rest:
-        while True:
-            await asyncio.sleep(pause)
-            if not (found := ages()):
-                continue
-            try:
-                await rest.change("POST", "/v1/archives", _report(url, interval, found, standing()))
-            except CommandFailed as failed:
-                if failed.code != last_failure:
-                    click.echo(f"warning: the cluster cannot monitor this archive: {failed.message}", err=True)
-                pause, last_failure = DENIED_SECONDS if failed.code == "FORBIDDEN" else REPORT_SECONDS, failed.code
-                rest.endpoints = (*rest.endpoints[1:], rest.endpoints[0])  # the first one may be hanging
-            else:
-                pause, last_failure = REPORT_SECONDS, ""
+    while True:
+        await asyncio.sleep(pause)
+        if not (found := ages()):
+            continue
+        try:
+            await rest.change("POST", "/v1/archives", _report(url, interval, found, standing()))
+        except CommandFailed as failed:
+            if failed.code != last_failure:
+                click.echo(f"warning: the cluster cannot monitor this archive: {failed.message}", err=True)
+            pause, last_failure = DENIED_SECONDS if failed.code == "FORBIDDEN" else REPORT_SECONDS, failed.code
+        else:
+            pause, last_failure = REPORT_SECONDS, ""
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/kvstore")

@@ -105,8 +105,8 @@ async def take(
     try:
         with destination:
             async with (
-                writing(target, backend, path),
                 target.rest(seconds=30.0) as rest,
+                writing(target, backend, path, rest),
                 BackupScope(rest, only) as scope,
             ):
                 cluster = await scope.check()

@@ -54,7 +54,7 @@ class BackupScope(ShardReader):
 
     async def check(self) -> str:
         """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
-        routes = await self._rest.get("/v1/routes")
+        routes = await self._rest.routes()
         cluster = routes.get("cluster_id")  # absent in 0.2
         self._takes_cuts = ClusterVersion(routes.get("cluster_version", OLDEST)).allows(Feature.YIELDING_PINS)
         try:

@@ -31,8 +31,8 @@ def as_kv_errors(rest: Rest) -> Iterator[None]:
     try:
         yield
     except CommandFailed as failed:
-        if failed.code == "TIMEOUT" and rest.endpoints[0] == first:  # it may accept and never answer
-            rest.endpoints = (*rest.endpoints[1:], first)
+        if failed.code == "TIMEOUT":  # it may be cut off from the others
+            rest.try_last(first)
         raise _kind_of(failed)(failed.message) from failed
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise Unavailable(f"a node sent an unexpected answer: {error!r}") from None
@@ -109,7 +109,7 @@ class ShardReader:
         for refresh in (now >= self._routes_until, True):
             if refresh:
                 with as_kv_errors(self._rest):
-                    self._routes = parse_routes(await self._rest.get("/v1/routes"))
+                    self._routes = parse_routes(await self._rest.routes())
                 self._indexes, self._routes_until = {}, now + ROUTES_SECONDS
             for name in (keyspace.name, str(keyspace.number)):  # a node that does not know the name gives the number
                 if name not in self._indexes:

@@ -19,6 +19,7 @@ from dataclasses import replace
 from kvstore.backup.store import Backend, Lockable, StoreError
 from kvstore.base.errors import KVError
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target
 
 LOCK_KEYSPACE = "kvstore-bucket-locks"
@@ -28,7 +29,7 @@ MARGIN_SECONDS = 10.0  # of the lock must be left for a request to arrive in
 
 
 @asynccontextmanager
-async def writing(target: Target, backend: Backend, url: str) -> AsyncIterator[None]:
+async def writing(target: Target, backend: Backend, url: str, rest: Rest | None = None) -> AsyncIterator[None]:
     """Lets `backend`, which was opened from `url`, write even if its server has no conditional writes.
 
         backend = storage.backend(url)
@@ -39,12 +40,13 @@ async def writing(target: Target, backend: Backend, url: str) -> AsyncIterator[N
     asked. Otherwise the commit of each manifest (*.json) takes a lock in LOCK_KEYSPACE, or raises StoreError. The first
     one creates that keyspace, which needs the admin role; after that a write grant on it is enough.
 
-    A follower must leave LOCK_KEYSPACE out of its survey, because each of its cuts changes that keyspace again.
+    A follower must leave LOCK_KEYSPACE out of its survey, because each of its cuts changes that keyspace again. With
+    `rest`, the locks are taken at any node that it has discovered.
     """
     if not isinstance(backend, Lockable):
         yield
         return
-    backend.lock = functools.partial(_locked, target, url)
+    backend.lock = functools.partial(_locked, target, url, rest)
     try:
         yield
     finally:
@@ -52,12 +54,13 @@ async def writing(target: Target, backend: Backend, url: str) -> AsyncIterator[N
 
 
 @contextmanager
-def _locked(target: Target, url: str, file_url: str) -> Iterator[Callable[[], None]]:
+def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Iterator[Callable[[], None]]:
     """Blocks. Each lock has its own client, so it survives neither its commit nor a replaced cluster."""
     from kvstore.client import SyncClient  # deferred, to keep startup fast
     from kvstore.recipes import Lock, LockTimeout
 
-    target = replace(target.for_children(), keyspace=LOCK_KEYSPACE)
+    addresses = rest.endpoints if rest else target.addresses
+    target = replace(target.for_children(), keyspace=LOCK_KEYSPACE, addresses=addresses)
     with ExitStack() as stack:
         try:
             kv = SyncClient.like(target.client())
