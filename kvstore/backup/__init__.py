@@ -1,7 +1,7 @@
 """Backups, and what they share with archives: checksummed pieces (one file per key range), a fetcher and stores.
 
 Read first: docs/backup.md, then frames (encoding), piece, manifest, store, fetch (pieces in), piece_files (rows out),
-run and destination (taking a backup), and verify.
+run and destination (taking a backup), verify, and restore.
 
 Invariant: a backup is valid only with its manifest, which is written last.
 Invariant: only `s3` does network I/O. cli/backups drives it; host/backup and api/rest/backup produce the frames.

@@ -12,7 +12,7 @@ import orjson
 import pytest
 from click.testing import CliRunner, Result
 
-from kvstore.cli.backups.restore_run import FLOOR_BITS, REVISION_GAP, floor_of
+from kvstore.backup.restore import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.cli.main import kvctl
 from kvstore.storage.protocol import Record
 from tests.backup.pieces import write_backup

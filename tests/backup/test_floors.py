@@ -7,8 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.cli.backups.restore_run import FLOOR_BITS, HEADROOM, REVISION_GAP, KeyspaceRestore
-from kvstore.cli.backups.restore_source import KeyspaceSource
+from kvstore.backup.restore import FLOOR_BITS, HEADROOM, REVISION_GAP, KeyspaceRestore, KeyspaceSource
 from tests.backup.pieces import NOW_MS, SOME_DATA, write_backup
 
 SEEN = 5 * REVISION_GAP
@@ -18,8 +17,12 @@ SEEN = 5 * REVISION_GAP
 def restore_of(tmp_path, monkeypatch):
     manifest = write_backup(tmp_path, SOME_DATA, ())
     monkeypatch.setattr(time, "time_ns", lambda: (NOW_MS + 100_000) * 1_000_000)
-    rest = Mock(get=AsyncMock(return_value={"items": [{}], "cursor": None}))
-    return lambda *seen: KeyspaceRestore(rest, Mock(), KeyspaceSource(manifest.keyspaces[0], Mock(), manifest, *seen))
+
+    async def one_record(page_keys):
+        yield Mock()
+
+    sink = Mock(stored=one_record)
+    return lambda *seen: KeyspaceRestore(sink, KeyspaceSource(manifest.keyspaces[0], Mock(), manifest, *seen))
 
 
 def test_the_floor_passes_what_was_seen_and_its_age(restore_of):

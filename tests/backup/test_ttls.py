@@ -12,9 +12,8 @@ from kvstore.backup.frames import BackupDamaged, Frame, Kind
 from kvstore.backup.manifest import KeyspaceSettings, read
 from kvstore.backup.piece import PieceCheck
 from kvstore.backup.piece_files import PieceFile
+from kvstore.backup.restore import RestoreRefused, floor_of
 from kvstore.backup.verify import verify
-from kvstore.cli.backups.restore_run import floor_of
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import encode_line
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.backup.pieces import NOW_MS, SOME_DATA, frames_of, header, stream_of, write_backup
@@ -75,7 +74,7 @@ def test_a_second_restore_starts_above_the_revisions_issued_since_the_first(tmp_
     manifest = write_backup(tmp_path, SOME_DATA, ())
     skewed, first, second = (floor_of(manifest.keyspaces[0], manifest, NOW_MS + days * DAY_MS) for days in (-1, 0, 1))
     assert skewed == first < second - 86_400 * 1_000_000
-    with pytest.raises(CommandFailed):
+    with pytest.raises(RestoreRefused):
         floor_of(manifest.keyspaces[0], manifest, NOW_MS + 300 * 365 * DAY_MS)
 
 

@@ -114,7 +114,7 @@ async def take(
                     run = BackupRun(
                         scope,
                         destination,
-                        _counting(progress),
+                        counting(progress),
                         bytes_per_second=rate * MIB,
                         compress=not no_compress,
                         on_restart=lambda name: note(f"keyspace {name}: its snapshot is lost, so it is read again"),
@@ -265,10 +265,10 @@ def checked(store: Store) -> tuple[Manifest | None, list[str]]:
     except BackupDamaged as error:
         return None, [str(error)]
     with Progress("verifying", total_bytes=known.size) as progress:
-        return verify(store, advance=_counting(progress), known=known)
+        return verify(store, advance=counting(progress), known=known)
 
 
-def _counting(progress: Progress) -> Advance:
+def counting(progress: Progress) -> Advance:
     position = 0
 
     def advance(records: int, size: int) -> None:

@@ -26,6 +26,7 @@ from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PARALLEL, Advance
+from kvstore.backup.restore import KeyspaceSource
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import Store
 from kvstore.base.policy_document import PolicyDocument
@@ -43,7 +44,7 @@ from kvstore.cli.backups.restore_cuts import (
     warn_of_early_ends,
 )
 from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.backups.restore_source import KeyspaceSource, Source
+from kvstore.cli.backups.restore_source import Source
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import note

@@ -17,9 +17,9 @@ from kvstore.archive.series_writer import REPLACED
 from kvstore.archive.view import ArchiveView, revision_of
 from kvstore.backup.encryption import NotEncrypted
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.restore import REVISION_GAP
 from kvstore.base.times import format_ms
 from kvstore.cli import failure
-from kvstore.cli.backups.restore_run import REVISION_GAP
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note

@@ -7,34 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from kvstore.backup.changes import Row
 from kvstore.backup.frames import LeaseGrant
-from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PieceFile
+from kvstore.backup.restore import KeyspaceSource
 from kvstore.backup.store import Store
 from kvstore.cli.backups.backup import checked, note_per_shard
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
-
-
-class Contents(Protocol):
-    """One keyspace's data. Methods may be called repeatedly, and raise BackupDamaged."""
-
-    def rows(self) -> Iterator[Row]:
-        """In key order."""
-
-    def leases(self) -> list[LeaseGrant]: ...
-
-
-@dataclass(frozen=True, slots=True)
-class KeyspaceSource:
-    keyspace: Keyspace  # under the name that it is restored as
-    contents: Contents
-    origin: Manifest  # its checksum and time identify the contents, and give the revision floor
-    seen: tuple[int, int] = (0, 0)  # the highest revision that an archive has seen, and its Unix time in ms
 
 
 @dataclass(frozen=True, slots=True)

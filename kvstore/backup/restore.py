@@ -1,0 +1,225 @@
+"""Writes the keys of a backup or an archive's cut, with their revisions, into an empty keyspace.
+
+Every shard's revision ends at a floor at least REVISION_GAP above the backup's highest, so revisions that were issued
+after the backup are never reused. The floor's low bits come from the manifest checksum, which identifies a finished
+restore. An interrupted one has raised revisions and holds only unchanged records of the backup.
+
+Invariant: records are sent only after every shard is within HEADROOM of the floor.
+Invariant: requests are idempotent: a record never replaces a newer one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from kvstore.backup.changes import Row, blocks_of
+from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.backup.piece_files import Advance
+from kvstore.base.limits import (
+    KEYSPACE_PREFIX_BYTES,
+    KIB,
+    RESTORE_RECORDS_MAX,
+    REVISION_RESTORED_MAX,
+    SCAN_KEYS_MAX,
+    TTL_MS_MAX,
+)
+from kvstore.operations import Item
+from kvstore.operations.snapshots import Lifetime
+from kvstore.storage.keys import DATA
+from kvstore.storage.records import decode_data
+
+REVISION_GAP = 10**12
+"""Allows for 100,000 writes per second to one shard for four months after the backup."""
+FLOOR_BITS = 20  # of the floor, that come from the manifest's checksum
+HEADROOM = 10**9  # revisions below the floor, for the batches and expiries during the restore
+BATCH_BYTES = 512 * KIB
+PARALLEL = 8  # requests in flight
+
+
+class RestoreRefused(Exception):
+    """The keyspace cannot take this source."""
+
+
+class NotEmpty(RestoreRefused):
+    """The keyspace holds other data."""
+
+
+class Written(NamedTuple):
+    revision: int  # of the shard
+    end: bytes  # of its range; empty for the last shard
+
+
+class Sink(Protocol):
+    """One keyspace of a cluster. It retries what may pass, and its errors end the restore."""
+
+    async def write(self, key: bytes, fields: Sequence[object], *, divisible: bool) -> Written | None:
+        """Send a restore request to the shard of `key`. None if a `divisible` one spans shards."""
+
+    def stored(self, page_keys: int) -> AsyncGenerator[Item, None]:
+        """The current records, in key order."""
+
+
+class Contents(Protocol):
+    """One keyspace's data. Methods may be called repeatedly, and raise BackupDamaged."""
+
+    def rows(self) -> Iterator[Row]:
+        """In key order."""
+
+    def leases(self) -> list[LeaseGrant]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class KeyspaceSource:
+    keyspace: Keyspace  # under the name that it is restored as
+    contents: Contents
+    origin: Manifest  # its checksum and time identify the contents, and give the revision floor
+    seen: tuple[int, int] = (0, 0)  # the highest revision that an archive has seen, and its Unix time in ms
+
+
+def floor_of(keyspace: Keyspace, manifest: Manifest, now_ms: int = 0) -> int:
+    """What every shard's revision is raised to. Raises RestoreRefused.
+
+    The floor rises by 2^FLOOR_BITS per second of the backup's age, faster than a shard can write. It thus also passes
+    the revisions issued since an earlier restore of this backup.
+    """
+    age_seconds = max(0, now_ms - manifest.begun_ms) // 1_000
+    base = keyspace.revision + REVISION_GAP + (age_seconds << FLOOR_BITS)
+    floor = (((base >> FLOOR_BITS) + 1) << FLOOR_BITS) | (int(manifest.checksum, 16) % (1 << FLOOR_BITS))
+    if floor > REVISION_RESTORED_MAX:
+        raise RestoreRefused(f"the revisions of keyspace {keyspace.name} can't be raised above {floor:,}")
+    return floor
+
+
+class KeyspaceRestore:
+    """Writes to one keyspace. Methods raise the errors of the sink and of the contents."""
+
+    def __init__(self, sink: Sink, source: KeyspaceSource) -> None:
+        self._sink = sink
+        self._contents = source.contents
+        self.name = source.keyspace.name
+        now_ms = time.time_ns() // 1_000_000
+        self._lowest_floor = floor_of(source.keyspace, source.origin)  # without `seen`, which may rise between runs
+        self._seen_floor = 0
+        self.floor = floor_of(source.keyspace, source.origin, now_ms)
+        if source.seen != (0, 0):
+            keyspace = msgspec.structs.replace(source.keyspace, revision=source.seen[0])
+            origin = msgspec.structs.replace(source.origin, begun_ms=source.seen[1])
+            self._seen_floor = floor_of(keyspace, origin)
+            self.floor = max(self.floor, floor_of(keyspace, origin, now_ms))
+        self.unidentified = False  # it holds records of this source, but they may have come from another
+        self._lease_ttls_ms: dict[int, int] = {}  # by id
+
+    async def send(
+        self,
+        key: bytes,
+        revision: int,
+        records: list[Item],
+        lifetimes: list[Lifetime],
+        grants: Sequence[LeaseGrant] = (),
+    ) -> Written:
+        """Halves a batch that spans two shards."""
+        # Until it is attached, a leased key has its lease's TTL. It is thus never permanent, even if that has ended.
+        ttls_ms = [self._lease_ttls_ms.get(lease, 1) if lease else ttl_ms for ttl_ms, lease in lifetimes]
+        leases = [lease for _, lease in lifetimes]
+        fields = (key, revision, records, ttls_ms, leases or None, grants)
+        used = 6 if grants or any(leases) else 4 if any(ttls_ms) else 3  # a 0.2 node accepts only three
+        if (written := await self._sink.write(key, fields[:used], divisible=len(records) > 1)) is not None:
+            return written
+        middle = len(records) // 2
+        await self.send(records[0].key, revision, records[:middle], lifetimes[:middle])
+        return await self.send(records[middle].key, revision, records[middle:], lifetimes[middle:])
+
+    # -- before the records
+
+    async def survey(self) -> bool:
+        """Whether this backup is partly restored here. Raises NotEmpty if the keyspace holds other data."""
+        async with aclosing(self._sink.stored(page_keys=1)) as stored:
+            if await anext(stored, None) is None:
+                return False
+        lowest, *others = sorted(await self.raise_revisions(0))
+        excess = lowest - self._lowest_floor
+        if not others and excess >= 0 and excess % (1 << FLOOR_BITS) == 0:
+            self.floor = max(lowest, self._seen_floor)
+            return True
+        if excess >= -HEADROOM and await self._holds_only_backup():
+            self.unidentified = True
+            return True
+        raise NotEmpty(f"keyspace {self.name} is not empty")
+
+    async def _holds_only_backup(self) -> bool:
+        """Both sides are in key order, so one pass over each is enough."""
+        backup = self.records()
+        async with aclosing(self._sink.stored(SCAN_KEYS_MAX)) as stored:
+            async for found in stored:
+                item, (_, lease) = next((pair for pair in backup if pair[0].key >= found.key), (None, (0, 0)))
+                # Attaching a lease was a write. A record with an older revision is from another backup.
+                attached = lease and found.mod_revision > self._lowest_floor - HEADROOM
+                if item is not None and attached and found.version == item.version + 1:
+                    item = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=found.version)
+                if found != item:
+                    return False
+        return True
+
+    async def raise_revisions(self, revision: int) -> set[int]:
+        """Raise every shard to at least `revision`, and return their revisions. Later splits inherit them."""
+        key, revisions = b"", set()
+        while True:
+            reached, key = await self.send(key, revision, [], [])
+            revisions.add(reached)
+            if not key:
+                return revisions
+
+    # -- the records
+
+    def records(self) -> Iterator[tuple[Item, Lifetime]]:
+        for batch, lifetimes, _ in _batches(self._contents.rows()):
+            yield from zip(batch, lifetimes, strict=True)
+
+    async def grant_leases(self) -> None:
+        """Each lease starts again with its full TTL."""
+        grants = self._contents.leases()
+        self._lease_ttls_ms = {one.id: min(one.ttl_ms, TTL_MS_MAX) for one in grants}
+        for first in range(0, len(grants), RESTORE_RECORDS_MAX):
+            await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
+
+    async def write(self, advance: Advance) -> None:
+        in_flight: set[asyncio.Task[Written]] = set()
+        try:
+            for batch, lifetimes, size in _batches(self._contents.rows()):
+                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, lifetimes)))
+                advance(len(batch), size)
+                if len(in_flight) >= PARALLEL:
+                    in_flight = await _first_done(in_flight)
+            while in_flight:
+                in_flight = await _first_done(in_flight)
+        finally:
+            for task in in_flight:
+                task.cancel()
+            await asyncio.gather(*in_flight, return_exceptions=True)
+
+
+async def _first_done(tasks: set[asyncio.Task[Written]]) -> set[asyncio.Task[Written]]:
+    """Wait for a task to finish, raise its error if any, and return the pending tasks."""
+    done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in done:
+        task.result()
+    return left
+
+
+def _batches(rows: Iterable[Row]) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
+    """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
+    for block in blocks_of(rows, BATCH_BYTES, RESTORE_RECORDS_MAX):
+        batch = []
+        for stored, raw, _, _ in block:
+            record = decode_data(stored, raw)
+            key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
+            batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
+        yield batch, [row[2:] for row in block], sum([len(row[0]) + len(row[1]) for row in block])
