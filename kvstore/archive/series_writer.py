@@ -22,7 +22,7 @@ from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo, Pause
 from kvstore.archive.retention import DELETED, PAUSE_MS_MIN, Attempt, main_pause
-from kvstore.backup.encryption import WrongKey
+from kvstore.backup.encryption import KeyMismatch, WrongKey
 from kvstore.backup.fetch import Advance, Blocking, Fetcher, requests_for
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError, put
@@ -347,7 +347,7 @@ class SeriesWriter:
             await self._release_attempts(cut)
 
     def _store(self, cut: Cut) -> bool:
-        """Blocks. Returns False if the number is taken, passed or pruned, or the pieces are gone."""
+        """Blocks. Returns False if the number is taken, passed or pruned, or its pieces or predecessor have changed."""
         archive, series = self._shared.archive, cut.keyspace.series
         self._shared.require_present()
         stored = archive.store.list(*cuts.piece_range(series, range(cut.number, cut.number + 1))) if cut.pieces else []
@@ -356,6 +356,9 @@ class SeriesWriter:
         name = cuts.cut_name(series, cut.number)
         if archive.store.list(f"cuts/{series}/", name)[:1] not in ([], [name]):  # it is free only because it was lost
             return False
+        with suppress(BackupDamaged, KeyMismatch):  # the number before it may have been lost, and then taken again
+            if cut.number > 1 and archive.cut(series, cut.number - 1).checksum != cut.previous:
+                return False
         try:
             put(archive.store, name, cuts.encode(cut))
         except AlreadyExists:

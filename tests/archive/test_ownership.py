@@ -312,3 +312,20 @@ async def test_a_cut_on_request_does_not_rely_on_an_earlier_cut_that_follows_los
     world.shop.put(a="last")
     await asyncio.gather(earlier, world.follower().cut())
     assert world.contents()["a"] == "last"
+
+
+@in_virtual_time
+async def test_a_slow_cut_does_not_land_on_a_newer_one_that_replaced_its_lost_predecessor(world):
+    follower = await world.started()
+    await world.cut(follower, a="2")
+    world.shop.read_seconds = 20
+    follower._writers[world.shop.info.series].wanted = 3  # an increment would notice that its parent's pin is released
+    slow = asyncio.ensure_future(world.cut(follower, 1, a="3"))
+    await asyncio.sleep(2)
+    for name in (cuts.cut_name(world.shop.info.series, 2), *world.store.list("idle/")):
+        del world.store.files[name]
+    world.shop.read_seconds = 0
+    world.shop.put(a="last")
+    await world.follower().cut()
+    await slow
+    assert world.contents()["a"] == "last"
