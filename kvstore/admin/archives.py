@@ -1,6 +1,6 @@
 """Stores the reports of archive followers in the meta group, and shows the age of each keyspace's newest cut.
 
-It also tells followers the cluster's time and ancestors.
+It also tells followers the cluster's time and ancestors, and records which keyspaces are being restored.
 
 Invariant: a report involves only the meta group, and a repeated one writes at most one entry.
 Invariant: the metrics come from the local meta replica, so they need no leader. Nodes without one export none.
@@ -25,6 +25,7 @@ from kvstore.meta.archives import (
     ANCESTORS_KEY,
     ANCESTORS_MAX,
     ARCHIVES_MAX,
+    RESTORING_KEY,
     ArchiveReport,
     RestoredFrom,
     archive_key,
@@ -32,8 +33,10 @@ from kvstore.meta.archives import (
     describe,
     read_ancestors,
     read_archives,
+    read_restoring,
     updated,
 )
+from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.operations import Delete, Put
 from kvstore.state.shard import ShardState
 
@@ -55,6 +58,7 @@ class ArchiveAdmin:
             calls.forget_archive.handled_by(self._forget_here),
             calls.ancestors.handled_by(self._ancestors_here),
             calls.note_restore.handled_by(self._note_restore_here),
+            calls.set_restoring.handled_by(self._set_restoring_here),
         ]
         metrics = self._environment.metrics
         metrics.add_gauge("kvstore_archive_cut_age_seconds", lambda: self._gauge(0))
@@ -84,6 +88,10 @@ class ArchiveAdmin:
     async def note_restore(self, restored: RestoredFrom) -> None:
         self._require(Feature.LINEAGE)
         await self._node.at_leader(META_SHARD, calls.note_restore(restored=restored))
+
+    async def set_restoring(self, keyspace: str, *, restoring: bool) -> None:
+        self._require(Feature.LINEAGE)
+        await self._node.at_leader(META_SHARD, calls.set_restoring(name=keyspace, restoring=restoring))
 
     def time_ms(self) -> int:
         return self._environment.cluster_time.for_first_stamp()
@@ -157,6 +165,15 @@ class ArchiveAdmin:
             if restored.archive is not None and not read_archives(self._meta()):
                 record = awaiting_follower(self._numbers().values(), self._environment.clock.wall_ms())
                 await self._node.write_meta(Put(0, archive_key(restored.archive), msgspec.msgpack.encode(record)))
+
+    async def _set_restoring_here(self, *, name: str, restoring: bool) -> None:
+        async with self._changing:
+            old, numbers = read_restoring(self._meta()), numbers_of(read_keyspaces(self._meta()))
+            if name not in numbers:
+                raise NotFound(f"there is no keyspace {name!r}")
+            new = (old | {numbers[name]} if restoring else old - {numbers[name]}) & set(numbers.values())
+            if new != old:
+                await self._node.write_meta(Put(0, RESTORING_KEY, msgspec.msgpack.encode(sorted(new))))
 
     async def _forget_here(self, *, location: str) -> None:
         async with self._changing:

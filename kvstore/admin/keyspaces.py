@@ -25,6 +25,7 @@ from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader,
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
+from kvstore.meta.archives import read_restoring
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
 from kvstore.meta.keyspaces import (
     KEYSPACES_MAX,
@@ -85,7 +86,7 @@ class KeyspaceAdmin:
     # -- on any node -------------------------------------------------------------------------------------------------
 
     async def all(self) -> list[dict[str, Any]]:
-        """Return the name, number and replication_factor of every keyspace."""
+        """Return the name, number and replication_factor of every keyspace, and `restoring` if it is true."""
         rows = (await self._node.at_leader(META_SHARD, calls.keyspaces())).keyspaces
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
@@ -160,9 +161,10 @@ class KeyspaceAdmin:
     async def _list_here(self) -> calls.Keyspaces:
         desired = self._placement_service().desired()
         numbers = numbers_of(read_keyspaces(self._meta()))
-        default = desired.thresholds.replication_factor
+        default, restoring = desired.thresholds.replication_factor, read_restoring(self._meta())
         rows = [
             {"name": name, "number": number, "replication_factor": desired.factors.get(number, default)}
+            | ({"restoring": True} if number in restoring else {})
             for name, number in sorted(numbers.items())
         ]
         return calls.Keyspaces(rows)

@@ -104,7 +104,7 @@ def build_app(
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
         ),
-        restore=RestoreEndpoint(service, limits=limits, bodies=bodies),
+        restore=RestoreEndpoint(service, admin.archives, limits=limits, bodies=bodies),
         admin=AdminEndpoint(
             service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name, cluster_id=cluster_id
         ),

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -65,6 +66,19 @@ class KeyspaceInfo(_Strict, frozen=True, kw_only=True):
     name: str
     replication_factor: int  # in effect; the cluster's settings say whether it is an override
     settings: KeyspaceSettings = KeyspaceSettings()
+    restoring: bool = False  # a restore into it had not finished; only from cluster version 0.5.0
+
+    @classmethod
+    def of(cls, cluster: str, row: Mapping[str, Any]) -> KeyspaceInfo:
+        """From a row of GET /v1/keyspaces."""
+        return cls(
+            cluster=cluster,
+            number=row["number"],
+            name=row["name"],
+            replication_factor=row["replication_factor"],
+            settings=KeyspaceSettings.of(row),
+            restoring=bool(row.get("restoring")),
+        )
 
     @property
     def series(self) -> str:

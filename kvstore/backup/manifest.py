@@ -27,6 +27,8 @@ POLICY_FORMAT = 2  # adds `policy`
 EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute and lease frames in pieces
 PER_SHARD = "backup.per_shard"
 """Lists the keyspaces that are not one moment. It is in `settings`, because 0.2 refuses unknown fields elsewhere."""
+RESTORING = "backup.restoring"
+"""Likewise, the keyspaces that held an unfinished restore."""
 _NO_POLICY = PolicyDocument()
 
 
@@ -86,7 +88,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The keyspaces whose shards were captured at different moments, as all were before version 0.3."""
         if self.program.startswith(("0.1.", "0.2.")):
             return [one.name for one in self.keyspaces]
-        listed = self.settings.get(PER_SHARD)
+        return self._listed(PER_SHARD)
+
+    @property
+    def restoring(self) -> list[str]:
+        return self._listed(RESTORING)
+
+    def _listed(self, setting: str) -> list[str]:
+        listed = self.settings.get(setting)
         return [one.name for one in self.keyspaces if isinstance(listed, list) and one.name in listed]
 
     @property

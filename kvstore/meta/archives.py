@@ -1,7 +1,7 @@
 """What archive followers have reported: how recent each keyspace's newest restorable cut is. Pure.
 
 Keys in the system keyspace: `archives/LOCATION`, which only serve monitoring, and `ancestors`: the clusters that this
-one was restored from, whose archives it may continue.
+one was restored from, whose archives it may continue. `restoring` has the keyspaces whose restore has not finished.
 
 Invariant: a record holds times, not ages, so an age keeps growing while its follower is silent.
 Invariant: a follower reports ages, so its clock is never compared with a node's.
@@ -23,6 +23,7 @@ from kvstore.state.shard import ShardState
 
 PREFIX = b"archives/"
 ANCESTORS_KEY = b"ancestors"
+RESTORING_KEY = b"restoring"
 ANCESTORS_MAX = 64  # the newest are kept
 PROBLEM_CHARS_MAX = 500
 ARCHIVES_MAX = 16  # every scrape visits each archive's keyspaces
@@ -94,6 +95,12 @@ def read_ancestors(meta: ShardState) -> list[str]:
     """Oldest first."""
     items = all_items(meta, ANCESTORS_KEY, ANCESTORS_KEY + b"\0")
     return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[str])]
+
+
+def read_restoring(meta: ShardState) -> set[int]:
+    """The keyspaces' numbers. Some may have been deleted."""
+    items = all_items(meta, RESTORING_KEY, RESTORING_KEY + b"\0")
+    return {one for item in items for one in msgspec.msgpack.decode(item.value, type=list[int])}
 
 
 def updated(

@@ -547,6 +547,9 @@ class FakeArchives:
     async def note_restore(self, restored: Any) -> None:
         pass
 
+    async def set_restoring(self, keyspace: str, *, restoring: bool) -> None:
+        pass
+
     def cluster_version(self) -> str:
         return "0.5.0"
 

@@ -331,3 +331,30 @@ def test_the_listed_ranges_of_a_recreated_keyspace_do_not_overlap(offline, made)
     made.keyspace("shop", 2).add({b"k": b"2"}, time_ms=NOW_MS + 2 * STEP_MS)
     first, second = (one["ranges"][0] for one in offline.json("archive", "list", "arc")["keyspaces"])
     assert (first["to"], second["from"]) == (format_ms(NOW_MS + 2 * STEP_MS - 1), at(2))
+
+
+@pytest.mark.parametrize("ending", ["resumed", "accepted"])
+def test_a_copy_of_an_unfinished_restore_is_not_taken_for_the_whole(made, monkeypatch, ending):
+    made.keyspace("shop").add({b"k": b"1"})
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+
+        def findings():
+            answer = json.loads(ctl("doctor", "-o", "json", exit_code=None).stdout)
+            return [one["what"] for one in answer if one["check"] == "restore_unfinished"]
+
+        interrupted(ctl, monkeypatch, "restore", "arc")
+        assert findings() == ["a restore into keyspace shop has not finished"]
+        assert "restoring" in ctl("keyspaces").stdout
+        for command in (("backup", "partial"), ("backup", "verify", "partial"), ("archive", "cut", "later")):
+            assert "keys may be missing: shop" in ctl(*command).stderr, command
+        assert "unfinished restore" in ctl("archive", "list", "later").stdout
+        for place in ("partial", "later"):
+            assert "INCOMPLETE" in ctl("restore", place, "--only", "shop", "--as", place, exit_code=1).stderr
+            assert ctl.json("get", "k", "--keyspace", place)["value"] == "1"
+            ctl("restore", place, "--only", "default", "--as", f"other-{place}")
+
+        ctl(*(("restore", "arc") if ending == "resumed" else ("keyspaces", "end-restore", "shop")))
+        assert (findings(), ctl.json("backup", "whole")["restoring"]) == ([], [])
+        ctl("archive", "cut", "later")
+        ctl("restore", "later", "--only", "shop", "--as", "whole")

@@ -19,7 +19,7 @@ async def test_batches_get_time_for_their_size_after_a_timeout():
     posts = []
 
     @asynccontextmanager
-    async def post(url, *, data, headers, timeout):
+    async def post(method, url, *, data, headers, timeout):
         posts.append(url)
         assert len(posts) < 10
         async with asyncio.timeout(timeout.total):
@@ -28,7 +28,7 @@ async def test_batches_get_time_for_their_size_after_a_timeout():
 
     rest = Mock(endpoints=("http://n1:1",), get=AsyncMock(return_value={}))
     keyspace, manifest = Mock(revision=1), Mock(pieces=[], begun_ms=1 << 60, checksum="0")
-    restore = KeyspaceRestore(RestSink(rest, Mock(post=post), "default"), KeyspaceSource(keyspace, Mock(), manifest))
+    restore = KeyspaceRestore(RestSink(rest, Mock(request=post), "default"), KeyspaceSource(keyspace, Mock(), manifest))
     for _ in range(3):
         assert await restore.send(b"a", 1, [Item(b"a", bytes(BATCH_BYTES), 1, 1, 1)], [(0, 0)]) == (1, b"")
     assert len(posts) == 4

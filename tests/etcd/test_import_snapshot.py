@@ -121,10 +121,10 @@ def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved
     data = data.replace(b"\x08\x05\x10\x80\x80\x80\x80\x01", b"\x08\x05\x10\x90\x1c\x18\xac\x02")
     send, get = Uploader._send, Rest.get
 
-    async def to_an_older_cluster(uploader, endpoint, body):
+    async def to_an_older_cluster(uploader, endpoint, body, method):
         if len(msgspec.msgpack.decode(body)) > 7:
             raise CommandFailed("UNAVAILABLE", "refused")
-        return await send(uploader, endpoint, body)
+        return await send(uploader, endpoint, body, method)
 
     async def from_an_older_cluster(rest, path):
         return {"cluster_version": "0.3.0"} if path == "/v1/status" else await get(rest, path)

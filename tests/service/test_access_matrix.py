@@ -57,6 +57,8 @@ ALLOWED = {  # any other route is for admins
     **{f"POST /v1/workflows/{{keyspace}}/{{id}}/{action}": WRITERS for action in ("signal", "cancel", "retry")},
     "DELETE /v1/workflows/{keyspace}/{id}": WRITERS,
     "POST /v1/restore/{keyspace}": OWNERS,
+    "PUT /v1/restore/{keyspace}": OWNERS,
+    "DELETE /v1/restore/{keyspace}": OWNERS,
     "GET /v1/shards/{id}/backup": READERS,
 }
 SNAPSHOT = snapshots.SnapshotToken(bytes(16), bytes(8), Position([(b"", 1)], b"")).encode()

@@ -141,6 +141,7 @@ def _archive_schemas() -> Json:
     return {
         **bodies,
         "Archives": {"type": "array", "items": row},
+        "RestoreMark": _object({"name": _TEXT, "restoring": {"type": "boolean"}}),
         "ArchiveDone": _object({"location": _TEXT}),
         "Ancestors": _object({"clusters": {"type": "array", "items": _TEXT}}),
     }
@@ -545,7 +546,9 @@ def _keyspace_schemas() -> Json:
     rate = {"type": "number", "minimum": 0}
     usage: Json = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
     disarm: Json = {"type": "boolean", "description": "True ends all alarms that were raised through the etcd API."}
+    restoring: Json = {"restoring": {"const": True, "description": "A restore has begun, and has not finished."}}
     load: Json = {
+        **restoring,
         "alarms": {"type": "array", "items": {"enum": ["CORRUPT", "NOSPACE"]}, "description": "Raised etcd alarms."},
         "cost_per_second": {**rate, "description": "Work accepted. Writing one small key costs 1."},
         "shed_per_second": {**rate, "description": "Cost of the work refused for overload or the rate limit."},
@@ -560,7 +563,7 @@ def _keyspace_schemas() -> Json:
         "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits, **initial}),
         "KeyspaceBody": _object({}, {"replication_factor": {**factor, "type": ["integer", "null"]}, **initial}),
         "KeyspaceDeleted": _object({"name": _TEXT, "number": _COUNT}),
-        "KeyspaceDone": _object({**row, "created": created}, initial),
+        "KeyspaceDone": _object({**row, "created": created}, {**initial, **restoring}),
     }
 
 

@@ -1,5 +1,7 @@
 """POST /v1/restore/{keyspace} writes a backup's records back, restores leases and attaches keys to them.
 
+PUT and DELETE mark the start and the end of a restore, so that part of a backup is never taken for all of it.
+
 Invariant: a key is attached only while it has its restored revision, so a repeated request changes nothing.
 """
 
@@ -34,7 +36,7 @@ from kvstore.base.long_work import Steps
 from kvstore.operations import Compare, Item, LeasedPut, Mutation, Restore, Restored, TimedRestore, Txn, check_restore
 from kvstore.operations.imports import Import, ImportStep, RemainingTtls, TimedImport
 from kvstore.operations.leases import GrantLease, check_lease_id
-from kvstore.service.protocol import DataService
+from kvstore.service.protocol import Archives, DataService
 
 AT_ONCE = 32
 _Bounded = msgspec.Meta(max_length=2 * RESTORE_RECORDS_MAX)  # ends decoding early; check_restore has the exact limit
@@ -57,8 +59,9 @@ _bodies = msgspec.msgpack.Decoder(RestoreBody)
 
 
 class RestoreEndpoint:
-    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+    def __init__(self, service: DataService, archives: Archives, *, limits: Limits, bodies: BodyReader) -> None:
         self._service = service
+        self._archives = archives
         self._limits = limits
         self._bodies = bodies
 
@@ -73,6 +76,15 @@ class RestoreEndpoint:
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         await _restore_leases(service, keyspace, lease_steps, timeout_ms)
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})
+
+    async def mark(self, request: web.Request) -> web.Response:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
+        # An empty restore changes nothing, but is authorized, audited and limited like any other.
+        service = self._service.acting_for(caller_of(request))
+        single(await service.execute(keyspace, [Restore(0, b"", 0, [])], timeout_ms=timeout_ms))
+        await self._archives.set_restoring(keyspace, restoring=request.method == "PUT")
+        return document(request, {"name": keyspace, "restoring": request.method == "PUT"})
 
 
 def _decode_restore(body: bytes, limits: Limits) -> Steps[tuple[Restore, list[Mutation]]]:

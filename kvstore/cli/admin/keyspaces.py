@@ -94,6 +94,8 @@ def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
 def state_of(row: Mapping[str, Any]) -> str:
     if row["suspended"]:
         return "suspended"
+    if row.get("restoring"):
+        return "restoring"
     if row.get("alarms"):
         return "alarm " + ",".join(row["alarms"])
     if 0 < row["quota_bytes"] <= row["used_bytes"]:
@@ -170,6 +172,22 @@ async def set_limits(
     if _given(**history):
         retained = f"{_history_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
         click.echo(f"history: {retained if row['history_seconds'] else 'off'}")
+
+
+@keyspaces.command("end-restore", epilog="\b\nExamples:\n  kvctl keyspaces end-restore orders")
+@click.argument("name")
+@kvctl_command
+async def end_restore(target: Target, name: str) -> None:
+    """Accept a keyspace as it is, although its restore did not finish.
+
+    Its keys stay. `kvctl doctor` stops warning, and later backups of it count as complete.
+    """
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        answer = await rest.change("DELETE", f"/v1/restore/{quote(name, safe='')}")
+    if target.json:
+        print_json(answer)
+    else:
+        click.echo(f"keyspace {name} is not marked as being restored")
 
 
 @keyspaces.command(

@@ -14,7 +14,6 @@ from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame
-from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.base.errors import NotFound
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST
@@ -46,13 +45,7 @@ class RestCluster:
             routes = self._timed(await self._rest.routes())
             cluster = routes["cluster_id"]
             keyspaces = tuple(
-                KeyspaceInfo(
-                    cluster=cluster,
-                    number=row["number"],
-                    name=row["name"],
-                    replication_factor=row["replication_factor"],
-                    settings=KeyspaceSettings.of(row),
-                )
+                KeyspaceInfo.of(cluster, row)
                 for row in await self._rest.get("/v1/keyspaces")
                 if row["name"] != LOCK_KEYSPACE  # each cut changes it again
             )

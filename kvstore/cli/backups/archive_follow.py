@@ -28,7 +28,7 @@ from kvstore.cli import failure
 from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.backups.archive_prune import Retention, parse_retention
 from kvstore.cli.backups.archive_reports import register, report_ages
-from kvstore.cli.backups.backup import RATE_MIB
+from kvstore.cli.backups.backup import RATE_MIB, note_restoring
 from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
@@ -185,6 +185,7 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
         async with _follower(target, url, options, storage, monitored=False) as (follower, _):
             heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
             at, left_out = format_ms(follower.latest_ms), follower.left_out
+    note_restoring([head.keyspace.name for head in heads if head.keyspace.restoring])
     if left_out:
         note(f"warning: no cut of {visible(', '.join(left_out[:20]))}: the archive's follower was started with --only")
     if target.json:

@@ -97,6 +97,7 @@ def _print(history: _History, *, titled: bool) -> None:
     for span in history.spans:
         name = f"{span.keyspace.name} (cluster {span.keyspace.cluster[:8]})" if several else span.keyspace.name
         ended = span.ended if span.gap is None else ""
+        ended = ended or ("its last cuts hold an unfinished restore" if span.keyspace.restoring else "")
         if span.numbers:
             rows.append([name, "restorable", format_ms(span.from_ms), format_ms(span.to_ms), len(span.numbers), ended])
         if gap := span.gap:
@@ -128,7 +129,7 @@ def _keyspaces_json(history: _History) -> list[dict[str, Any]]:
             "history": history.id,
         }
         entry = found.setdefault(keyspace.series, {**identity, "series": keyspace.series, "ranges": [], "gaps": []})
-        entry["ended"] = span.ended or None
+        entry |= {"ended": span.ended or None, "restoring": keyspace.restoring}
         if span.numbers:
             entry["ranges"].append(
                 {"from": format_ms(span.from_ms), "to": format_ms(span.to_ms), "cuts": len(span.numbers)}

@@ -128,6 +128,7 @@ async def take(
                     note(f"warning: keyspace {name} is consistent only per shard: {reason}")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
                 await destination.seal(finished)
+                note_restoring(finished.restoring)
     except DestinationRefused as error:
         raise CommandFailed("REFUSED", str(error)) from None
     except Stuck as error:
@@ -181,6 +182,7 @@ def _print_summary(target: Target, path: str, finished: Manifest, *, kept: int, 
                 "expiring": finished.expiring,
                 "leases": finished.leases,
                 "per_shard": finished.per_shard,
+                "restoring": finished.restoring,
                 "bytes": finished.size,
                 "file_bytes": finished.file_bytes,
                 "seconds": round(seconds, 3),
@@ -221,6 +223,7 @@ async def verify_command(target: Target, path: str, storage: Storage) -> None:
         click.echo(f"{path} is valid: {counted(found.records, 'key')} in {pieces}")
         note_policy(found)
         note_per_shard(found)
+        note_restoring(found.restoring)
 
 
 def _summary(found: Manifest | None) -> dict[str, Any]:
@@ -233,6 +236,7 @@ def _summary(found: Manifest | None) -> dict[str, Any]:
         "expiring": found.expiring,
         "leases": found.leases,
         "per_shard": found.per_shard,
+        "restoring": found.restoring,
         "bytes": found.size,
         **policy_counts(found),
     }
@@ -251,6 +255,11 @@ def note_policy(found: Manifest) -> None:
 def note_per_shard(found: Manifest) -> None:
     if found.per_shard:
         note(f"warning: consistent only per shard, not one moment: {', '.join(found.per_shard)}")
+
+
+def note_restoring(keyspaces: list[str]) -> None:
+    if keyspaces:
+        note(f"warning: copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}")
 
 
 def open_location(path: str, storage: Storage) -> Store:

@@ -51,6 +51,7 @@ class BackupScope(ShardReader):
         self._cluster = ""
         self._takes_cuts = False  # unlike a snapshot, a cut never makes the cluster refuse a write
         self._keyspaces: list[KeyspaceInfo] = []  # as last listed
+        self._restoring: set[int] = set()  # at any listing
 
     async def check(self) -> str:
         """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
@@ -80,16 +81,8 @@ class BackupScope(ShardReader):
             if failed.code not in _TEMPORARY:
                 raise
             raise Unavailable(failed.message) from None
-        self._keyspaces = [
-            KeyspaceInfo(
-                cluster=self._cluster,
-                number=row["number"],
-                name=row["name"],
-                replication_factor=row["replication_factor"],
-                settings=manifest.KeyspaceSettings.of(row),
-            )
-            for row in rows
-        ]
+        self._keyspaces = [KeyspaceInfo.of(self._cluster, row) for row in rows]
+        self._restoring.update(one.number for one in self._keyspaces if one.restoring)
         return self._keyspaces
 
     async def take(self, keyspace: str, ttl_ms: int) -> str:
@@ -123,6 +116,8 @@ class BackupScope(ShardReader):
             policy = await self._policy()
         if per_shard:
             settings[manifest.PER_SHARD] = list(per_shard)
+        if restoring := [name for name, number in keyspaces.items() if number in self._restoring]:
+            settings[manifest.RESTORING] = restoring
         return manifest.finished(
             cluster=self._cluster,
             keyspaces=keyspaces,

@@ -44,7 +44,7 @@ from kvstore.cli.backups.restore_cuts import (
     warn_of_early_ends,
 )
 from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.backups.restore_source import Source
+from kvstore.cli.backups.restore_source import Source, partly_restored
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import note
@@ -94,6 +94,8 @@ def archive_source(
         at_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
         check_newest(archive, chosen, at_ms)
     warn_of_early_ends(archive, chosen, time_ms)
+    restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
+    incomplete = partly_restored(restoring, "restore a time before that restore began")
     try:
         yield Source(
             replace(manifest, pieces=_verified(archive, chosen, contents)),
@@ -102,7 +104,7 @@ def archive_source(
             at=format_ms(at_ms),
             at_resumes=time_ms is not None or selects(archive, at_ms, chosen),
             clusters=(archive.cluster_at().cluster,),
-            incomplete=None if selection.only else shortfall(archive, time_ms, selection),
+            incomplete=incomplete or (None if selection.only else shortfall(archive, time_ms, selection)),
         )
     except BackupDamaged:
         for cut in (one.cut for one in chosen):

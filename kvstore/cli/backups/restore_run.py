@@ -2,6 +2,7 @@
 
 Invariant: a keyspace that holds other data is refused before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
+Invariant: a keyspace is marked in the cluster from before its first record until after its last.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from urllib.parse import quote
 import aiohttp
 
 from kvstore.backup.restore import HEADROOM, KeyspaceRestore, NotEmpty, RestoreRefused, Written
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.backups.backup import counting
 from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
 from kvstore.cli.backups.restore_scope import check_policy, restore_policy, restore_settings
@@ -66,6 +68,7 @@ class RestoreRun:
     def __init__(self, target: Target, rest: Rest, session: aiohttp.ClientSession, source: Source) -> None:
         self._target = target
         self._rest = rest
+        self._session = session
         self._source = source
         try:
             self._parts = [KeyspaceRestore(RestSink(rest, session, one.keyspace.name), one) for one in source.keyspaces]
@@ -95,6 +98,9 @@ class RestoreRun:
         """Returns the names of what was skipped, under the fields of the command's JSON."""
         manifest = self._source.manifest
         await prepare_keyspaces(self._rest, manifest, self._known)
+        version = ClusterVersion((await self._rest.get("/v1/routes")).get("cluster_version", OLDEST))
+        marked = self._parts if version.allows(Feature.LINEAGE) else []
+        await self._mark("PUT", marked)
         for part in self._parts:
             await part.raise_revisions(part.floor - HEADROOM)
         with Progress("restoring", total_bytes=manifest.size) as progress:
@@ -106,7 +112,15 @@ class RestoreRun:
                 await part.grant_leases()
                 await part.write(advance)
                 await part.raise_revisions(part.floor)
+        await self._mark("DELETE", marked)
         return {
             "settings_skipped": await restore_settings(self._rest, manifest) if with_settings else [],
             "credentials_skipped": await restore_policy(self._rest, manifest.policy),
         }
+
+    async def _mark(self, method: str, parts: list[KeyspaceRestore]) -> None:
+        for part in parts:
+            try:
+                await Uploader(self._rest, self._session, part.name).post(b"", (), final=("NOT_FOUND",), method=method)
+            except CommandFailed as failed:
+                raise CommandFailed(failed.code, failed.message, hint=RESUME_HINT) from None

@@ -8,7 +8,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backup.manifest import PER_SHARD, Manifest
+from kvstore.backup.manifest import PER_SHARD, RESTORING, Manifest
 from kvstore.base.policy_document import PolicyDocument, check_name
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -82,7 +82,7 @@ async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
     """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
     for name, value in manifest.settings.items():
-        if name == PER_SHARD:
+        if name in (PER_SHARD, RESTORING):
             continue
         try:
             await rest.change("PATCH", "/v1/settings", {name: value})

@@ -15,7 +15,7 @@ from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.restore import KeyspaceSource
 from kvstore.backup.store import Store
-from kvstore.cli.backups.backup import checked, note_per_shard
+from kvstore.cli.backups.backup import checked, note_per_shard, note_restoring
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
 
@@ -28,7 +28,7 @@ class Source:
     at: str = ""  # likewise: the time that is restored
     at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
-    incomplete: CommandFailed | None = None  # likewise: names what the archive held, but cannot restore
+    incomplete: CommandFailed | None = None  # names what is missing; raised once all else is restored
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +56,18 @@ def backup_source(path: str, store: Store, selection: Selection, *, quiet: bool)
         raise CommandFailed("DAMAGED", message, fields={"problems": problems})
     if not quiet:
         note_per_shard(manifest)
+    restoring = [name for name in manifest.restoring if not selection.only or name in selection.only]
     manifest = selection.of(manifest)
     keyspaces = []
     for keyspace in manifest.keyspaces:
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
-    return Source(manifest, keyspaces)
+    return Source(manifest, keyspaces, incomplete=partly_restored(restoring, "use an earlier backup"))
+
+
+def partly_restored(keyspaces: list[str], remedy: str) -> CommandFailed | None:
+    """Warns at once, and returns the error for the end of the restore."""
+    note_restoring(keyspaces)
+    message = f"copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}"
+    hint = f"all that was copied is restored; for the rest, delete those keyspaces and {remedy}"
+    return CommandFailed("INCOMPLETE", message, hint=hint, fields={"restoring": keyspaces}) if keyspaces else None

@@ -47,19 +47,25 @@ class Uploader:
         self._turn = 0  # round-robin index into the user's endpoints
 
     async def post(
-        self, key: bytes, fields: Sequence[object], *, final: Collection[str] = (), needs: Feature | None = None
+        self,
+        key: bytes,
+        fields: Sequence[object],
+        *,
+        final: Collection[str] = (),
+        needs: Feature | None = None,
+        method: str = "POST",
     ) -> dict[str, Any]:
         """Send `fields` to the shard of `key`, and return its answer. Raises CommandFailed.
 
         The codes in FINAL and `final` are not retried. A cluster that is too old for `needs` fails with INVALID, as
-        nodes that do not know the request do.
+        nodes that do not know the request do. PUT and DELETE, which set and remove the restore's mark, have no fields.
         """
-        body = msgspec.msgpack.encode(fields)
+        body = msgspec.msgpack.encode(fields) if fields else b""
         deadline = time.monotonic() + STUCK_SECONDS
         pause = 0.05
         while True:
             try:
-                return await self._send(await self._endpoint(key), body)
+                return await self._send(await self._endpoint(key), body, method)
             except CommandFailed as failed:
                 self._routes_until = 0.0
                 if needs is not None and await needs_upgrade(self._rest, failed, needs):
@@ -69,13 +75,13 @@ class Uploader:
             await asyncio.sleep(pause)
             pause = min(2 * pause, 1.0)
 
-    async def _send(self, endpoint: str, body: bytes) -> dict[str, Any]:
+    async def _send(self, endpoint: str, body: bytes, method: str) -> dict[str, Any]:
         url = f"{endpoint}/v1/restore/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
         seconds = transfer_seconds_max(len(body), self._answer_seconds) if self._slow else self._answer_seconds
         timeout = aiohttp.ClientTimeout(total=seconds, connect=CONNECT_SECONDS)
         try:
-            async with self._session.post(
-                url, data=io.BytesIO(body), headers={"Content-Type": "application/msgpack"}, timeout=timeout
+            async with self._session.request(
+                method, url, data=io.BytesIO(body), headers={"Content-Type": "application/msgpack"}, timeout=timeout
             ) as response:
                 answer: dict[str, Any] = await read_answer(response, reading=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:

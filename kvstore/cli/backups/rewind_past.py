@@ -81,6 +81,9 @@ def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Pa
 async def from_archive(url: str, store: Store, keyspace: str, start: bytes, end: bytes, time: datetime) -> Past:
     archive = ArchiveView(store, parallel_for(url))
     chain = await in_daemon_thread(lambda: _resolve(url, archive, keyspace, to_ms(time)))
+    if chain[-1].keyspace.restoring:
+        message = f"at that time, a restore into keyspace {keyspace} had not finished"
+        raise CommandFailed("NOT_RESTORABLE", message, hint="choose a time before or after it")
     await in_daemon_thread(lambda: warn_if_closed(archive))
 
     async def states() -> AsyncIterator[State]:

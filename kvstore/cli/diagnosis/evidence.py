@@ -39,7 +39,7 @@ OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotect
 OF_SHARDS = ("lagging", "large_group")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
-OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases")
+OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases", "restore_unfinished")
 OF_RUNS = ("runs_paused", "runs_unserved", "runs_late")
 
 
