@@ -35,7 +35,8 @@ Revisions = list[tuple[Range, int]]
 @dataclass(slots=True)
 class Report:
     problems: list[str] = field(default_factory=list)
-    series: int = 0  # of keyspaces
+    series: int = 0  # of keyspaces; one name may have several
+    names: set[str] = field(default_factory=set)
     cuts: int = 0
     pieces: int = 0
     records: int = 0
@@ -193,6 +194,7 @@ class Verification:
             with self._checking(name, series.id, number):
                 cut = self._archive.cut(series.id, number)
                 self._report.cuts += cut.kind != "end"
+                self._report.names.add(cut.keyspace.name)
                 if earlier is not None:
                     check_link(earlier, cut)
                 if number == series.floor and cut.kind == "increment" and number not in series.merged:

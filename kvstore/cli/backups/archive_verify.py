@@ -62,7 +62,7 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
         raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {problems[0]}")
     if not target.json:
         click.echo(
-            f"{url} is valid: {counted(report.cuts, 'cut')} of {counted(report.series, 'keyspace')}, "
+            f"{url} is valid: {counted(report.cuts, 'cut')} of {counted(len(report.names), 'keyspace')}, "
             f"{bytes_text(report.file_bytes)} in {counted(report.pieces, 'piece')}"
         )
         if gaps:
