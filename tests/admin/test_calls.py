@@ -57,6 +57,7 @@ report_archive {"report":{"location":"/a","interval_seconds":5.0,"keyspaces":[{"
 forget_archive {"location":"/a"} {}
 ancestors {} {"ancestors":["c"]}
 note_restore {"restored":{"clusters":["c"],"archive":null}} {}
+set_restoring {"name":"shop","restoring":true} {}
 operators {} {"operators":[{"id":1}]}
 cancel_operator {"operator":1} {"id":1}
 scatter {"shards":[2],"keyspace":null} {"shards":[2]}
