@@ -204,7 +204,7 @@ class _Process:
         with suppress(KVError, StoreError, BackupDamaged, TimeoutError):
             await work
             excused = len(self._reader.damaged) > known_damage
-            self._reader.on_request_done(marker, sent, follower.latest_ms, excused=excused)
+            self._reader.on_request_done(marker, sent, follower.caught_up_ms, excused=excused)
 
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.boot_ms() + self.offset_ms

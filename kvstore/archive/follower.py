@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -116,6 +117,7 @@ class Follower:
         self._loop = asyncio.get_running_loop()
         self._version = ClusterVersion()
         self._is_guest = False
+        self.caught_up_ms = 0  # selects the cuts of the last `catch_up`
         self._stepped = asyncio.Event()
         self._warned: dict[str, float] = {}  # when each failing activity was last logged
         self._leave_history()
@@ -144,11 +146,6 @@ class Follower:
             for series, writer in self._writers.items()
             if series not in self._endings
         }
-
-    @property
-    def latest_ms(self) -> int:
-        """The latest time that a started follower knows the archive to cover."""
-        return self._shared.latest_ms
 
     def standing(self) -> Standing:
         """Of a started follower. Empty unless the cluster can record it."""
@@ -273,16 +270,21 @@ class Follower:
     async def cut(self, *, base: bool = False) -> list[cuts.Cut]:
         """Like `catch_up`, beside a follower or without one. Reads every file of the returned cuts' chains."""
         await self.start(guest=True)
-        await self._cut_with_requests(base=base)
-        await self.repair(self._on_read)
-        await self._outwait()
+        tasks = Tasks()
+        try:
+            tasks.spawn(self._keep_renewing_all())
+            await self._cut_with_requests(base=base)
+            await self.repair(self._on_read)
+            await self._outwait()
+        finally:
+            await tasks.close()
         return [writer.head for writer in self._writers.values() if writer.head is not None]
 
     async def _outwait(self) -> None:
-        """Until any later cut gets a time after `latest_ms`. Otherwise that time could restore later writes."""
-        ahead_ms = self._shared.latest_ms - self._shared.now_ms()
+        """Until any later cut gets a time after `caught_up_ms`. Otherwise that time could restore later writes."""
+        ahead_ms = self.caught_up_ms - self._shared.now_ms()
         if ahead_ms > STEP_BACK_MS_MAX:
-            latest = format_ms(self._shared.latest_ms)
+            latest = format_ms(self.caught_up_ms)
             raise Refused(f"the cuts are stored, but --at cannot select them: the clock is far behind {latest}")
         if ahead_ms > CLOCK_WARNING_MS:
             logger.warning("waiting %.0f s for the clock to pass the time of the cuts", ahead_ms / 1_000)
@@ -336,6 +338,7 @@ class Follower:
             await all_keyspaces()
         finally:
             await tasks.close()
+        self.caught_up_ms = self._shared.latest_ms  # after a long base, the present is beyond the other keyspaces' cuts
         await self._persist("idle keyspaces", self._record_idle)
 
     async def _catch_up(self, series: str) -> None:
@@ -356,11 +359,12 @@ class Follower:
         raise StoreError(f"{activity}: {_CONTESTED}")
 
     async def _persist(self, activity: str, work: Callable[[], Awaitable[T]]) -> T:
-        deadline = self._loop.time() + PATIENCE_SECONDS
+        deadline = math.inf
         while True:
             try:
                 return await work()
             except _TEMPORARY as error:
+                deadline = min(deadline, self._loop.time() + PATIENCE_SECONDS)
                 if self._loop.time() >= deadline:
                     raise
                 self._warn(activity, error)
@@ -401,6 +405,11 @@ class Follower:
         while True:
             await asyncio.sleep(RENEW_CHECK_SECONDS)
             await writer.renew_pins()
+
+    async def _keep_renewing_all(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_CHECK_SECONDS)
+            await asyncio.gather(*(writer.renew_pins() for writer in self._writers.values()))
 
     async def _keep_recording(self) -> None:
         gathering = min(1.0, self._options.interval / 4)  # lets the keyspaces of one round share a record

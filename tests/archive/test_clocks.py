@@ -145,4 +145,4 @@ async def test_the_time_of_a_cut_on_request_never_restores_later_writes(world, s
         world.shop.put(a="after")
         await asyncio.sleep(10)
     enter(world, list(histories_in(world.store))[-1])
-    assert (world.contents(guest.latest_ms)["a"], world.contents()["a"]) == ("before", "after")
+    assert (world.contents(guest.caught_up_ms)["a"], world.contents()["a"]) == ("before", "after")

@@ -329,3 +329,14 @@ async def test_a_slow_cut_does_not_land_on_a_newer_one_that_replaced_its_lost_pr
     await world.follower().cut()
     await slow
     assert world.contents()["a"] == "last"
+
+
+@in_virtual_time
+async def test_the_time_of_a_slow_cut_on_request_restores_every_keyspace(world):
+    large = world.cluster.create("large")
+    large.put(k="1")
+    large.read_seconds = 900
+    await (guest := world.follower()).cut()
+    at = guest.caught_up_ms
+    assert (world.contents(at), world.contents(at, "large")) == ({"a": "1", "z": "1"}, {"k": "1"})
+    assert (len(world.shop.live_pins()), len(large.live_pins())) == (1, 1), "the next cut can be an increment"

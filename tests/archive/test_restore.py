@@ -358,3 +358,11 @@ def test_a_copy_of_an_unfinished_restore_is_not_taken_for_the_whole(made, monkey
         assert (findings(), ctl.json("backup", "whole")["restoring"]) == ([], [])
         ctl("archive", "cut", "later")
         ctl("restore", "later", "--only", "shop", "--as", "whole")
+
+
+@pytest.mark.parametrize("step", [1, 1.5, 2, 2.2, 5])
+def test_a_time_after_the_last_cut_says_where_the_archive_ends(ctl, made, step):
+    shop = made.keyspace(next(NAMES))
+    shop.add({b"k": b"1"})
+    shop.add({b"k": b"2"})
+    assert (f"archived only until {at(2)}" in ctl("restore", "arc", "--at", at(step)).stderr) == (step > 2)

@@ -43,7 +43,7 @@ def test_an_encrypted_archive_of_a_recreated_keyspace(space, tmp_path):
     result = space.rewind(format_ms(second + 5_000), *options)
     assert f"rewound to {format_ms(second)}: 1 revived, 0 overwritten, 1 deleted" in result.stdout
     assert "skip 1 key whose TTL" in result.stdout and "skip 1 key with a lease" in result.stdout
-    assert "deleted and created again" in result.stderr
+    assert "deleted and created again" in result.stderr and "archived only until" in result.stderr
     assert contents(space.kv) == {b"a/kept": b"1", b"a/long": b"2"}
     assert 3_000 < space.kv.ttl("a/long") < 3_700
     assert "nothing to rewind" in space.rewind(format_ms(second), *options).stdout
@@ -62,6 +62,7 @@ def test_an_archive_that_cannot_answer_changes_nothing(space, tmp_path):
 
     assert f"the nearest --to is {format_ms(first)}" in error(first - 1)
     assert f"the nearest --to is {format_ms(second)}" in error(second + HOUR_MS)
+    assert f"archived only until {format_ms(second)} (hint: the nearest" in error(second + 40_000)
     assert "there is no archive" in error(second, tmp_path / "missing", exit_code=3)
     last_read = url / series.cuts[0].pieces[-1].file
     last_read.write_bytes(last_read.read_bytes()[:-1])

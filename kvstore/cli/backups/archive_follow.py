@@ -184,7 +184,7 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
         options = Options(bytes_per_second=rate * MIB)
         async with _follower(target, url, options, storage, monitored=False) as (follower, _):
             heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
-            at, left_out = format_ms(follower.latest_ms), follower.left_out
+            at, left_out = format_ms(follower.caught_up_ms), follower.left_out
     note_restoring([head.keyspace.name for head in heads if head.keyspace.restoring])
     if left_out:
         note(f"warning: no cut of {visible(', '.join(left_out[:20]))}: the archive's follower was started with --only")

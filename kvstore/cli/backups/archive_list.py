@@ -102,7 +102,7 @@ def _print(history: _History, *, titled: bool) -> None:
             rows.append([name, "restorable", format_ms(span.from_ms), format_ms(span.to_ms), len(span.numbers), ended])
         if gap := span.gap:
             rows.append([name, "gap", format_ms(gap.from_ms), gap.to_ms and format_ms(gap.to_ms), None, gap.reason])
-    rows += [[name, "no cut", None, None, None, "its first base is incomplete"] for name in history.without_cut]
+    rows += [[name, "no cut", None, None, None, "its first base is incomplete or lost"] for name in history.without_cut]
     print_table(("KEYSPACE", "STATE", "FROM", "TO", "CUTS", "NOTE"), rows, empty="no cuts yet")
 
 

@@ -41,7 +41,7 @@ from kvstore.cli.backups.restore_cuts import (
     selects,
     shortfall,
     stop_if_interrupted,
-    warn_of_early_ends,
+    warn_of_newer_data,
 )
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import Source, partly_restored
@@ -93,7 +93,7 @@ def archive_source(
     if at_ms is None:
         at_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
         check_newest(archive, chosen, at_ms)
-    warn_of_early_ends(archive, chosen, time_ms)
+    warn_of_newer_data(archive, [one.cut for one in chosen], time_ms)
     restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
     incomplete = partly_restored(restoring, "restore a time before that restore began")
     try:

@@ -24,6 +24,8 @@ from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 
+LAG_MARGIN_MS = 2_000  # between the cuts of one round
+
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
@@ -113,23 +115,19 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
         return False
 
 
-def warn_if_closed(archive: ArchiveView) -> None:
+def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> None:
+    """A keyspace's cuts end early if they kept failing, if the follower stopped, or if --only left it out."""
     if successor := archive.cluster_at().successor:
         note(f"warning: the times of this history may come from a wrong clock; newer cuts are in history {successor}")
-
-
-def warn_of_early_ends(archive: ArchiveView, chosen: list[Chosen], time_ms: int | None) -> None:
-    """A keyspace's cuts end early if they kept failing, or if a later follower left it out with --only."""
-    warn_if_closed(archive)
     ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
-    last_ms, cluster = max(ends.values()), archive.cluster_at(time_ms)
-    for keyspace in (one.cut.keyspace for one in chosen):
-        is_left_out = cluster.follower and cluster.only and keyspace.name not in cluster.only
-        end_ms = ends[keyspace.series]
-        if end_ms + (0 if is_left_out else cluster.grace_ms) < min(last_ms, time_ms or last_ms):
+    cluster, wanted_ms = archive.cluster_at(time_ms), time_ms or max(ends.values())
+    for keyspace in (cut.keyspace for cut in cuts):
+        is_followed = not cluster.only or keyspace.name in cluster.only
+        usual_lag_ms = 2 * cluster.interval_ms if is_followed and time_ms is None else 0  # behind other keyspaces
+        if ends[keyspace.series] + usual_lag_ms + LAG_MARGIN_MS < wanted_ms:
             note(
-                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
-                f"and others until {format_ms(last_ms)}"
+                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(ends[keyspace.series])}, "
+                f"so it lacks any writes from then until {format_ms(wanted_ms)}"
             )
 
 

@@ -20,7 +20,7 @@ from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_archive import parallel_for
-from kvstore.cli.backups.restore_cuts import warn_if_closed
+from kvstore.cli.backups.restore_cuts import LAG_MARGIN_MS, warn_of_newer_data
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
@@ -84,7 +84,7 @@ async def from_archive(url: str, store: Store, keyspace: str, start: bytes, end:
     if chain[-1].keyspace.restoring:
         message = f"at that time, a restore into keyspace {keyspace} had not finished"
         raise CommandFailed("NOT_RESTORABLE", message, hint="choose a time before or after it")
-    await in_daemon_thread(lambda: warn_if_closed(archive))
+    await in_daemon_thread(lambda: warn_of_newer_data(archive, [chain[-1]], to_ms(time)))
 
     async def states() -> AsyncIterator[State]:
         blocks = _blocks(archive, chain, start, end)
@@ -97,7 +97,12 @@ async def from_archive(url: str, store: Store, keyspace: str, start: bytes, end:
 
 def _resolve(url: str, archive: ArchiveView, keyspace: str, time_ms: int) -> Chain:
     try:
-        return archive.resolve(keyspace, time_ms)
+        chain = archive.resolve(keyspace, time_ms)
+        # A restore accepts a longer wait for the next cut. A rewind would delete all that was written meanwhile.
+        end_ms = max(span.to_ms for span in archive.spans() if span.keyspace.series == chain[-1].keyspace.series)
+        if time_ms > end_ms + archive.cluster_at().interval_ms + LAG_MARGIN_MS:
+            raise NotRestorable(f"keyspace {keyspace!r} was archived only until {format_ms(end_ms)}")
+        return chain
     except NoArchive:
         raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
     except NotRestorable as error:
