@@ -116,7 +116,6 @@ class Follower:
         self._calls = asyncio.Semaphore(BLOCKING_CALLS_MAX)
         self._loop = asyncio.get_running_loop()
         self._version = ClusterVersion()
-        self._is_guest = False
         self.caught_up_ms = 0  # selects the cuts of the last `catch_up`
         self._stepped = asyncio.Event()
         self._warned: dict[str, float] = {}  # when each failing activity was last logged
@@ -153,7 +152,6 @@ class Follower:
 
     async def start(self, *, guest: bool = False) -> None:
         """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
-        self._is_guest = guest
         cluster, options = self._cluster, self._options
         survey = await cluster.survey()
         self._version = ClusterVersion(survey.version)
@@ -161,13 +159,14 @@ class Follower:
         store = await choose_history(
             cluster, survey, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt, guest=guest
         )
-        claim, shared = self._enter(store)
+        claim, shared = self._enter(store, guest=guest)
         closed: ClusterManifest | None = None
         while True:
             newest = await self._blocking(claim.read)
             if newest is not None and newest.successor:
                 logger.warning("the cluster's clock was set back, so cuts continue in history %s", newest.successor)
-                closed, (claim, shared) = newest, self._enter(history_at(self._location, newest.successor))
+                closed = newest
+                claim, shared = self._enter(history_at(self._location, newest.successor), guest=guest)
                 continue
             idle, heads = (
                 await self._blocking(lambda: (self._archive.idle_record(), self._archive.heads()))
@@ -204,10 +203,10 @@ class Follower:
         self._adopt(survey)
         self.is_started, self._present_at = True, self._loop.time()
 
-    def _enter(self, store: Store) -> tuple[Claim, Shared]:
+    def _enter(self, store: Store, *, guest: bool) -> tuple[Claim, Shared]:
         cluster, blocking, rate = self._cluster, self._blocking, self._options.bytes_per_second
         self._archive = archive = Archive(store)
-        self._claim = claim = Claim(archive, self._rng, guest=self._is_guest)
+        self._claim = claim = Claim(archive, self._rng, guest=guest)
         fetcher = Fetcher(cluster, store, blocking, bytes_per_second=rate)
         self._shared = Shared(cluster, archive, fetcher, blocking, self._clock, self._progress, claim.require_present)
         return claim, self._shared
@@ -224,7 +223,7 @@ class Follower:
                 return await work()
             except _Closing:
                 self._leave_history()
-                await self._persist("start", partial(self.start, guest=self._is_guest))
+                await self._persist("start", partial(self.start, guest=self._claim.guest))
         raise StoreError("the cluster's clock keeps jumping")
 
     async def step(self) -> None:
@@ -613,7 +612,8 @@ class Follower:
 
     async def _prune(self) -> None:
         newest = await self._blocking(self._claim.require)  # a later follower may retain more
-        now_ms = min(self._shared.label(), self._shared.now_ms())
+        now_ms = self._shared.now_ms()  # first, so that `label` notices any jump that this time includes
+        self._shared.label()
         cutoff_ms = retention.cutoff(now_ms, newest.retain_ms, self._shared.pause)
         try:
             pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))

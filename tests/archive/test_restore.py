@@ -283,6 +283,7 @@ def test_a_replacement_that_release_0_4_archived_does_not_hide_the_lost_cluster(
     made.keyspace(lost.info.name if same_name else next(NAMES), 1).add(revision=revision, time_ms=NOW_MS + 3 * STEP_MS)
     printed = ctl("restore", "arc", exit_code=1 if outcome == "REFUSED" else 0).stderr
     assert f"--at {at(1)} restores that cluster" in printed
+    assert outcome in printed
     if outcome == "REFUSED":
         assert f"--at {at(3)} its replacement" in printed
         assert ctl.json("restore", "arc", "--at", at(3), "--as", next(NAMES))["records"] == 0

@@ -19,7 +19,6 @@ from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import Advance
 from kvstore.backup.run import BackupRun, Stuck
 from kvstore.backup.store import DirectoryStore, Store, StoreError
@@ -123,7 +122,7 @@ async def take(
                     if hasattr(os, "nice"):
                         os.nice(NICENESS)
                     per_shard = await run.run()
-                reused = sum(piece in run.pieces[piece.header.keyspace] for piece in kept)
+                reused = sum(piece.file in kept for pieces in run.pieces.values() for piece in pieces)
                 for name, reason in per_shard.items():
                     note(f"warning: keyspace {name} is consistent only per shard: {reason}")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
@@ -144,15 +143,15 @@ async def take(
     _print_summary(target, path, finished, kept=reused, seconds=time.monotonic() - begun)
 
 
-async def _resume(run: BackupRun, cluster: str, destination: Destination) -> list[PieceInfo]:
-    """Reuse the pieces of an interrupted run, and return them."""
+async def _resume(run: BackupRun, cluster: str, destination: Destination) -> set[str]:
+    """Reuse the pieces of an interrupted run, and return their names."""
     now_ms = time.time_ns() // 1_000_000
     kept = await destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
     if kept:
         when = format_ms(min(one.header.taken_ms for one in kept))
         note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
         note("their keyspaces may lack later writes; for a backup of the present, use a new location")
-    return kept
+    return {one.file for one in kept}
 
 
 async def _bytes_of(rest: Rest) -> int | None:

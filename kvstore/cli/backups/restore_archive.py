@@ -32,6 +32,7 @@ from kvstore.backup.store import Store
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.times import format_ms
 from kvstore.cli import failure
+from kvstore.cli.backups.backup import counting
 from kvstore.cli.backups.restore_cuts import (
     Chosen,
     check_newest,
@@ -226,14 +227,13 @@ class _Merged:
 
 def _verified(archive: ArchiveView, chosen: list[Chosen], contents: list[_Merged]) -> tuple[PieceInfo, ...]:
     """The first keyspace is verified last, so that it is still loaded when it is written."""
-    position, totals = 0, []
+    totals = []
     with Progress("verifying", total_bytes=sum(one.size for one in chosen)) as progress:
+        count = counting(progress)
 
         def advance(records: int, size: int) -> None:
-            nonlocal position
             stop_if_interrupted()
-            position += size
-            progress.advance(keys=records, position=position)
+            count(records, size)
 
         for one, merged in zip(reversed(chosen), reversed(contents), strict=True):
             with naming_intact(archive, one.cut.keyspace.name, one.cut.time_ms):

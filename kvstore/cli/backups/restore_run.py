@@ -42,14 +42,24 @@ class RestSink:
         self._uploader = Uploader(rest, session, keyspace)
 
     async def write(self, key: bytes, fields: Sequence[object], *, divisible: bool) -> Written | None:
-        final = ("NOT_FOUND", "STALE_ROUTE") if divisible else ("NOT_FOUND",)
         try:
-            answer = await self._uploader.post(key, fields, final=final)
+            answer = await self._post(key, fields, final=("STALE_ROUTE",) if divisible else ())
         except CommandFailed as failed:
             if divisible and failed.code == "STALE_ROUTE":
                 return None
-            raise CommandFailed(failed.code, failed.message, hint=RESUME_HINT) from None
+            raise
         return Written(answer["revision"], field_bytes(answer, "end"))
+
+    async def mark(self, *, restoring: bool) -> None:
+        await self._post(b"", (), method="PUT" if restoring else "DELETE")
+
+    async def _post(
+        self, key: bytes, fields: Sequence[object], *, final: tuple[str, ...] = (), method: str = "POST"
+    ) -> dict[str, Any]:
+        try:
+            return await self._uploader.post(key, fields, final=("NOT_FOUND", *final), method=method)
+        except CommandFailed as failed:
+            raise CommandFailed(failed.code, failed.message, hint=RESUME_HINT) from None
 
     async def stored(self, page_keys: int) -> AsyncGenerator[Item, None]:
         cursor: str | None = ""
@@ -68,10 +78,10 @@ class RestoreRun:
     def __init__(self, target: Target, rest: Rest, session: aiohttp.ClientSession, source: Source) -> None:
         self._target = target
         self._rest = rest
-        self._session = session
         self._source = source
+        self._sinks = [RestSink(rest, session, one.keyspace.name) for one in source.keyspaces]
         try:
-            self._parts = [KeyspaceRestore(RestSink(rest, session, one.keyspace.name), one) for one in source.keyspaces]
+            self._parts = [KeyspaceRestore(sink, one) for sink, one in zip(self._sinks, source.keyspaces, strict=True)]
         except RestoreRefused as error:
             raise CommandFailed("REFUSED", str(error)) from None
         self._known: dict[str, Any] = {}  # the existing keyspaces, by name
@@ -99,8 +109,9 @@ class RestoreRun:
         manifest = self._source.manifest
         await prepare_keyspaces(self._rest, manifest, self._known)
         version = ClusterVersion((await self._rest.get("/v1/routes")).get("cluster_version", OLDEST))
-        marked = self._parts if version.allows(Feature.LINEAGE) else []
-        await self._mark("PUT", marked)
+        marked = self._sinks if version.allows(Feature.LINEAGE) else []
+        for sink in marked:
+            await sink.mark(restoring=True)
         for part in self._parts:
             await part.raise_revisions(part.floor - HEADROOM)
         with Progress("restoring", total_bytes=manifest.size) as progress:
@@ -112,15 +123,9 @@ class RestoreRun:
                 await part.grant_leases()
                 await part.write(advance)
                 await part.raise_revisions(part.floor)
-        await self._mark("DELETE", marked)
+        for sink in marked:
+            await sink.mark(restoring=False)
         return {
             "settings_skipped": await restore_settings(self._rest, manifest) if with_settings else [],
             "credentials_skipped": await restore_policy(self._rest, manifest.policy),
         }
-
-    async def _mark(self, method: str, parts: list[KeyspaceRestore]) -> None:
-        for part in parts:
-            try:
-                await Uploader(self._rest, self._session, part.name).post(b"", (), final=("NOT_FOUND",), method=method)
-            except CommandFailed as failed:
-                raise CommandFailed(failed.code, failed.message, hint=RESUME_HINT) from None
