@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from kvstore.cli.admin.keyspaces import parse_size
+from kvstore.cli.admin.keyspaces import parse_size, state_of
 from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 
 
@@ -15,6 +15,12 @@ def test_sizes():
     for _ in range(5_000):
         with contextlib.suppress(ValueError):
             assert parse_size("".join(rng.choices("019.-e KMiB\u212a\n", k=rng.randrange(6)))) >= 0
+
+
+def test_an_unfinished_restore_hides_no_state_that_refuses_writes():
+    row = {"suspended": False, "restoring": True, "alarms": [], "quota_bytes": 10, "used_bytes": 0}
+    changes = {}, {"suspended": True}, {"alarms": ["NOSPACE"]}, {"used_bytes": 10}
+    assert [state_of(row | one) for one in changes] == ["restoring", "suspended", "alarm NOSPACE", "over quota"]
 
 
 @pytest.mark.slow

@@ -94,12 +94,12 @@ def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
 def state_of(row: Mapping[str, Any]) -> str:
     if row["suspended"]:
         return "suspended"
-    if row.get("restoring"):
-        return "restoring"
     if row.get("alarms"):
         return "alarm " + ",".join(row["alarms"])
     if 0 < row["quota_bytes"] <= row["used_bytes"]:
         return "over quota"
+    if row.get("restoring"):  # after the states that refuse writes, which may be why the restore stopped
+        return "restoring"
     return "throttled" if is_throttled(row) else "shedding" if is_shedding(row) else "active"
 
 
