@@ -42,7 +42,8 @@ class Report:
     records: int = 0
     file_bytes: int = 0
     unlisted: int = 0  # pieces
-    wrong_key: str = ""  # the first problem that another key would solve
+    wrong_key: list[str] = field(default_factory=list)  # the problems that another key would solve
+    damage: list[str] = field(default_factory=list)  # the others
 
 
 def verify(archive: Archive, *, advance: Advance = no_progress, parallel: int = 1) -> Report:
@@ -57,8 +58,9 @@ class _TooMany(Exception):
 class Verification:
     """Lists the store when it is created, and checks at least those files. `files_done` counts up to `files`."""
 
-    def __init__(self, store: Store, parallel: int = 1, report: Report | None = None) -> None:
+    def __init__(self, store: Store, parallel: int = 1, report: Report | None = None, label: str = "") -> None:
         self._archive = Archive(store)
+        self._label = label  # begins each problem
         self._parallel = parallel
         self._advance: Advance = no_progress
         self._report = report or Report()
@@ -82,9 +84,10 @@ class Verification:
             self._report.problems.append(f"stopped after {PROBLEMS_MAX:,} problems")
         return self._report
 
-    def _complain(self, problem: str) -> None:
-        if problem not in self._report.problems:
+    def _complain(self, problem: str, *, wrong_key: bool = False) -> None:
+        if (problem := self._label + problem) not in self._report.problems:
             self._report.problems.append(problem)
+            (self._report.wrong_key if wrong_key else self._report.damage).append(problem)
         if len(self._report.problems) >= PROBLEMS_MAX:
             raise _TooMany
 
@@ -97,9 +100,7 @@ class Verification:
             yield
         except (BackupDamaged, KeyMismatch) as error:
             if not series or number >= self._archive.floor(series):
-                if isinstance(error, WrongKey):
-                    self._report.wrong_key = self._report.wrong_key or str(error)
-                self._complain(str(error))
+                self._complain(str(error), wrong_key=isinstance(error, WrongKey))
 
     def _check_cluster(self) -> bool:
         """Returns whether the archive's id is known. If the manifests disagree, most of them decide."""

@@ -15,6 +15,7 @@ from kvstore.cli.backups import archive_rekey
 from kvstore.testing.local_cluster import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.archive.s3_server import s3_server, s3_url  # noqa: F401
+from tests.archive.test_verify import build
 from tests.backup.programs import MAIN
 from tests.cli.conftest import Kvctl
 
@@ -102,6 +103,19 @@ def test_a_cut_on_request_keeps_to_the_key_that_the_archive_uses(monkeypatch):
             ctl("archive", "cut", "archive", *key(given))
             ctl("archive", "verify", "archive", *key(used))
             ctl("archive", "rekey", "archive", *key("both"))
+
+
+def test_a_file_that_needs_another_key_does_not_hide_damage():
+    ctl, backend = Kvctl("127.0.0.1:1"), open_store("archive")
+    build(old := EncryptedStore(backend, Keys([OLD])))
+    rotated, lost = backend.list("pieces/")[:2]
+    contents = b"".join(old.read(rotated))
+    backend.delete(rotated)
+    put(EncryptedStore(backend, Keys([NEW])), rotated, contents)
+    assert "WRONG_KEY" in ctl("archive", "verify", "archive", *key("old"), exit_code=1).stderr
+    backend.delete(lost)
+    error = ctl("archive", "verify", "archive", *key("old"), exit_code=1).stderr
+    assert all(part in error for part in ("DAMAGED", lost, "1 file needed another key")), error
 
 
 def test_rekey_fails_while_any_file_needs_another_key(monkeypatch):

@@ -55,11 +55,12 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
     else:
         for problem in problems[:SHOWN_MAX]:
             click.echo(problem if problem.isprintable() else ascii(problem))
-    if report.wrong_key:
-        raise CommandFailed(WrongKey.code, report.wrong_key, hint="add that key to the key file, and verify again")
-    if problems:
+    if report.damage:
         count = counted(len(problems), "problem")
-        raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {problems[0]}")
+        hint = f"{counted(len(report.wrong_key), 'file')} needed another key" if report.wrong_key else ""
+        raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {report.damage[0]}", hint=hint)
+    if report.wrong_key:
+        raise CommandFailed(WrongKey.code, report.wrong_key[0], hint="add that key to the key file, and verify again")
     if not target.json:
         click.echo(
             f"{url} is valid: {counted(report.cuts, 'cut')} of {counted(len(report.names), 'keyspace')}, "
@@ -73,7 +74,7 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
 
 def _verify(url: str, store: Store, report: Report, label: str) -> None:
     """Add one history's results to the report."""
-    verification, known = Verification(store, parallel_for(url), report), len(report.problems)
+    verification = Verification(store, parallel_for(url), report, label)
     with Progress("verifying", total_bytes=verification.files) as progress:
 
         def advance(records: int, _size: int) -> None:
@@ -84,4 +85,3 @@ def _verify(url: str, store: Store, report: Report, label: str) -> None:
             verification.run(advance)
         except NoArchive:
             raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
-    report.problems[known:] = [label + problem for problem in report.problems[known:]]
