@@ -31,11 +31,12 @@ from kvstore.base.resume_token import origin_of
 from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
-LINEAGE_FORMAT = 2  # of a ClusterManifest: adds `earlier`, `keyspaces`, `pause` and `successor`
+LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
 GRACE_MS = 60_000
+LAG_MARGIN_MS = 2_000  # between the cuts of one round
 NUMBER_MAX = 10**12 - 1
 MERGED = "m"  # the first letter of an attempt at a merged base; an attempt at a cut is named by its pin
 NUMBERED = re.compile(r"[a-z]+/(?P<series>[0-9a-f]{16}|cluster)/(?P<number>[0-9]{12})(?:\.json)?")
@@ -106,6 +107,7 @@ class Cut(Document, frozen=True, kw_only=True):
     pieces: tuple[PieceInfo, ...] = ()  # in key order; `file` is the whole name in the store
     reason: str = ""  # why the series ended, or needed another base
     gap_from_ms: Milliseconds | None = None  # nothing is known of the keyspace between then and `time_ms`
+    unseen_from_ms: Milliseconds | None = None  # it is late: its changes were made at unknown times since then
 
     @property
     def records(self) -> int:
@@ -136,6 +138,7 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
     keyspaces: dict[str, str] = {}  # the names of those that are followed, by series; some may have no cut yet
     pause: Pause = (0, 0)  # does not count towards the retention
     successor: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z-]{0,64}$(?!\n)")] = ""  # the next history, if closed
+    unseen_from_ms: Milliseconds | None = None  # as in a Cut, for `settings`, `policy` and `keyspaces`
 
     @property
     def clusters(self) -> tuple[str, ...]:
@@ -145,6 +148,11 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
     def grace_ms(self) -> int:
         """How long after a cut the next one may still be on its way."""
         return 2 * self.interval_ms + GRACE_MS
+
+    @property
+    def usual_lag_ms(self) -> int:
+        """How long a working follower may go without seeing a keyspace."""
+        return 2 * self.interval_ms + LAG_MARGIN_MS
 
 
 class IdleRecord(Document, frozen=True, kw_only=True):

@@ -132,6 +132,7 @@ class Follower:
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
         self._swept: dict[str, int] = {}  # see `retention.prune`
         self._present_at = self._loop.time()  # when the archive was last seen
+        self._surveyed_ms = 0  # when the cluster last equalled the newest ClusterManifest
 
     async def _blocking(self, call: Callable[[], T], /) -> T:
         async with self._calls:
@@ -179,6 +180,7 @@ class Follower:
                 raise NotFound(f"there is no keyspace {unknown[0]!r}, or you have no grant on it")
             labels = [document.time_ms for document in (newest, idle, *heads) if document is not None]
             shared.latest_ms = max([shared.latest_ms, *labels])
+            self._surveyed_ms = max(labels, default=0)
             if newest and newest.cluster == survey.cluster and now_ms < shared.latest_ms + newest.grace_ms:
                 self._format_kept_until = self._loop.time() + newest.grace_ms / 1_000
             with suppress(AlreadyExists):  # another follower wrote first
@@ -571,20 +573,36 @@ class Follower:
             fields["pause"] = shared.pause
         if not options.only:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
-        if always or newest is None or any(getattr(newest, name) != value for name, value in fields.items()):
+        changed = {name for name, value in fields.items() if newest is None or getattr(newest, name) != value}
+        if always or changed:
             time_ms = shared.label(after=newest.time_ms if newest else 0)
+            shared.usual_lag_ms = _usual_lag_ms(newest)
+            if changed & {"settings", "policy", "keyspaces"}:
+                fields["unseen_from_ms"] = shared.unseen_from_ms(self._surveyed_ms, time_ms)
             await self._blocking(partial(self._claim.append, time_ms, fields))
             if newest is not None and newest.cluster != survey.cluster:
                 logger.warning("cluster %s continues the archive of cluster %s", survey.cluster, newest.cluster)
+        self._surveyed_ms, shared.usual_lag_ms = shared.latest_ms, _usual_lag_ms(self._claim.manifest)
 
     # -- retention
 
     async def maintain(self) -> None:
         """Merge long chains, one at a time, and prune. Failures that may pass are logged."""
-        for writer in list(self._writers.values()):
-            await self._try(f"new base of {writer.keyspace.name}", partial(self._rebase, writer))
+        errors: list[str] = []
+
+        async def attempt(work: Callable[[], Awaitable[None]], label: str = "") -> None:
+            try:
+                await work()
+            except _TEMPORARY as error:
+                errors.append(f"{label}{error}")
+                raise
+
+        for writer in list(self._writers.values()):  # only a new base lets the chain before it expire
+            activity = f"new base of {writer.keyspace.name}"
+            await self._try(activity, partial(attempt, partial(self._rebase, writer), f"{activity}: "))
         if self._options.prunes:
-            await self._try("pruning", self._prune)
+            await self._try("pruning", partial(attempt, self._prune))
+        self._prune_error = errors[-1] if errors else ""
 
     async def _rebase(self, writer: SeriesWriter) -> None:
         head, archive, name = writer.head, self._archive, writer.keyspace.name
@@ -605,7 +623,7 @@ class Follower:
                     self._swept[series] = min(self._swept.get(series, 0), merged.number)
                 writer.added_bytes = max(0, writer.added_bytes - added[0])
                 writer.added_pieces = max(0, writer.added_pieces - added[1])
-        except (BackupDamaged, KeyMismatch) as error:
+        except (BackupDamaged, KeyMismatch, ScratchFailed) as error:
             logger.error("%s: the stored chain cannot be merged, so the next cut is a base: %s", name, error)
             await writer.check(self._on_read)
             writer.wanted = head.number + 1
@@ -615,16 +633,15 @@ class Follower:
         now_ms = self._shared.now_ms()  # first, so that `label` notices any jump that this time includes
         self._shared.label()
         cutoff_ms = retention.cutoff(now_ms, newest.retain_ms, self._shared.pause)
-        try:
-            pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
-            if pruned.files:
-                logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
-            if pruned.problems:
-                raise BackupDamaged(pruned.problems[0])
-        except _TEMPORARY as error:
-            self._prune_error = str(error)
-            raise
-        self._prune_error = ""
+        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
+        if pruned.files:
+            logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
+        if pruned.problems:
+            raise BackupDamaged(pruned.problems[0])
+
+
+def _usual_lag_ms(manifest: ClusterManifest | None) -> int | None:
+    return manifest.usual_lag_ms if manifest and manifest.format >= cuts.LINEAGE_FORMAT else None
 
 
 def _continuing(options: Options, newest: ClusterManifest | None, *, guest: bool) -> Options:

@@ -183,7 +183,7 @@ class Claim:
         assert newest is not None
         if len(taken) >= HISTORIES_MAX:
             return None
-        own = ("checksum", "archive", "time_ms", "number", "previous", "follower")
+        own = ("checksum", "archive", "time_ms", "number", "previous", "follower", "unseen_from_ms")
         fields = {name: value for name, value in asdict(newest).items() if name not in own}
         fields |= {"format": cuts.LINEAGE_FORMAT, "successor": adopted_id(cluster, taken)}
         return self.append(max(self._archive.latest_ms(), newest.time_ms + 1), fields)

@@ -56,6 +56,7 @@ class Shared:
     require_present: Callable[[], None]  # blocks; raises unless the archive is still at its location
     retain_ms: int = 0
     grace_ms: int = 0
+    usual_lag_ms: int | None = None  # None if the archive's format cannot mark a manifest as late
     latest_ms: int = 0  # of all labels
     unchanged: dict[str, tuple[int, int]] = field(default_factory=dict)  # as in IdleRecord
     pause: Pause = (0, 0)  # as in ClusterManifest
@@ -67,6 +68,13 @@ class Shared:
 
     def now_ms(self) -> int:
         return self.cluster.time_ms() or self.clock.wall_ms()
+
+    def unseen_from_ms(self, seen_ms: int, time_ms: int) -> int | None:
+        """For a manifest of that time, whose subject was last seen at `seen_ms`.
+
+        Invariant: readers can tell a period without changes from one in which no follower stored them.
+        """
+        return seen_ms if self.usual_lag_ms is not None and 0 < seen_ms < time_ms - self.usual_lag_ms else None
 
     def label(self, *, after: int = 0) -> int:
         """The cluster's time, except that it never goes back."""
@@ -305,13 +313,16 @@ class SeriesWriter:
         return self._known_ms() if self._broken else None
 
     def _manifest(self, **fields: Any) -> Cut:
+        gap_from_ms = None if fields["kind"] == "increment" else self._gap_from_ms()
+        unseen = self._shared.unseen_from_ms(self._known_ms(), fields["time_ms"]) if gap_from_ms is None else None
         cut = Cut(
-            format=cuts.FORMAT,
+            format=cuts.FORMAT if unseen is None else cuts.LINEAGE_FORMAT,
             archive=self._shared.archive.id,
             number=self._number,
             previous=self.head.checksum if self.head else "",
             keyspace=self.keyspace,
-            gap_from_ms=None if fields["kind"] == "increment" else self._gap_from_ms(),
+            gap_from_ms=gap_from_ms,
+            unseen_from_ms=unseen,
             **fields,
         )
         assert not cuts.problem_of(cut), cuts.problem_of(cut)

@@ -121,6 +121,38 @@ class ArchiveView(Archive):
             self._damage.append((str(error), spans[0].from_ms))
         return spans
 
+    def keyspaces(self, time_ms: int | None = None) -> list[str]:
+        """Also those that existed at the time, but whose cuts begin later or are all pruned.
+
+        Invariant: no keyspace is left out of a restore merely because its oldest cut is newer than another's.
+        """
+        names = super().keyspaces(time_ms)
+        listed = {} if time_ms is None else self.cluster_at(time_ms).keyspaces
+        begun = {span.keyspace.series for span in self.spans() if span.from_ms <= (time_ms or 0)}
+        return sorted({*names, *(name for one, name in listed.items() if one not in begun and self.series(one).last)})
+
+    def maybe_pruned(self, time_ms: int) -> list[str]:
+        """The keyspaces that may have existed at the time, if an older follower did not record which did."""
+        if self.cluster_at(time_ms).format >= LINEAGE_FORMAT:
+            return []
+        pruned = {span.keyspace.name for span in self.spans() if self.series(span.keyspace.series).floor > 1}
+        return sorted(pruned - {span.keyspace.name for span in self.spans() if span.from_ms <= time_ms})
+
+    def archived_until(self, cut: Cut) -> int:
+        """Where the archive's knowledge of the keyspace ends, or is interrupted, after the cut."""
+        series = self.series(cut.keyspace.series)
+        following = self.first_intact(series.id, range(cut.number + 1, series.last + 1)[:1])[0]
+        if following is not None and following.unseen_from_ms is not None:
+            return following.unseen_from_ms
+        return max(span.to_ms for span in self.spans() if span.keyspace.series == series.id)
+
+    def unseen_change(self, manifest: ClusterManifest) -> ClusterManifest | None:
+        """The next manifest, if it has changes of which the time is unknown."""
+        with suppress(BackupDamaged, NotEncrypted):
+            if (following := self.cluster_manifest(manifest.number + 1)).unseen_from_ms is not None:
+                return following
+        return None
+
     def without_cut(self, time_ms: int | None = None) -> list[str]:
         """The keyspaces of that time whose first base is incomplete. An older follower did not record their names."""
         self.spans()

@@ -16,7 +16,7 @@ from kvstore.backup import manifest
 from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.encryption import Keys
 from kvstore.backup.files import MANIFEST, PIECE
-from kvstore.backup.store import UPLOADS, DirectoryStore, FileUpload, StoreError, Upload, check_name
+from kvstore.backup.store import LOST_AND_FOUND, UPLOADS, DirectoryStore, FileUpload, StoreError, Upload, check_name
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class BackupDirectory(Destination):
             raise DestinationRefused(f"{self.path}: {error.strerror}") from None
         try:
             self._take_lock()
-            names = set(os.listdir(self.path)) - {LOCK_FILE, UPLOADS}
+            names = set(os.listdir(self.path)) - {LOCK_FILE, UPLOADS, LOST_AND_FOUND}
             partial = set(filter(_is_partial, names))
             self._require_unfinished(sorted(names - partial))
             for name in partial:

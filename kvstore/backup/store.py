@@ -30,6 +30,7 @@ from kvstore.system.private_files import create_private, make_private_directory
 READ_BYTES = 256 * KIB
 ABANDONED_SECONDS = 24 * 3_600.0  # an unfinished upload of this age has lost its writer
 UPLOADS = ".uploads"
+LOST_AND_FOUND = "lost+found"  # at the root of a volume, and only for root
 RESERVE = tuple(f".reserve/{number}" for number in range(4))  # an inode each, for a marker and its new folders
 RESERVE_FILE_BYTES = 64 * KIB
 _SEGMENT = r"[^./\\\x00-\x1f\ud800-\udfff][^/\\\x00-\x1f\ud800-\udfff]*"
@@ -231,7 +232,7 @@ class DirectoryStore:
 
 
 def _is_folder_name(name: str) -> bool:
-    return bool(NAME.fullmatch(name)) and name != "lost+found"  # at the root of a volume, and only for root
+    return bool(NAME.fullmatch(name)) and name != LOST_AND_FOUND
 
 
 def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
@@ -239,6 +240,8 @@ def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
         entries = os.scandir(folder)
     except FileNotFoundError:
         return
+    except PermissionError as error:
+        raise StoreError(f"{folder}: {error.strerror}") from None
     with entries:
         yield from entries
 

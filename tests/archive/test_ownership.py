@@ -11,6 +11,7 @@ from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
 from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued
 from kvstore.archive.view import ArchiveView
+from kvstore.backup.scratch import ScratchFailed
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
 from tests.archive.model_cluster import World, failing, in_virtual_time, running
@@ -181,6 +182,24 @@ async def test_a_dry_run_counts_what_pruning_deletes_and_a_failure_is_reported(w
     await follower.maintain()
     assert (planned.cuts, planned.files) == (1, len(files.keys() - world.store.files.keys()))
     assert (planned.kept_from, follower.standing().prune_error) == ({"shop": world.archive.spans()[0].from_ms}, "")
+
+
+@in_virtual_time
+async def test_a_failed_merge_is_reported_and_without_temporary_space_a_base_is_read(world, monkeypatch):
+    follower = await world.started(increments_max=1)
+    await world.cut(follower, a="2")
+    world.store.before = failing("pieces/")
+    await follower.maintain()
+    assert follower.standing().prune_error == "new base of shop: the bucket is down"
+
+    def without_space(*_):
+        raise ScratchFailed("no space")
+
+    world.store.before = failing("none")
+    monkeypatch.setattr(retention.merge, "write_base", without_space)
+    await follower.maintain()
+    await world.cut(follower)
+    assert (world.kinds()[-1], follower.standing().prune_error, len(world.archive.spans())) == ("base", "", 1)
 
 
 @in_virtual_time

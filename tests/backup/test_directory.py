@@ -84,6 +84,12 @@ def test_one_program_at_a_time(tmp_path: Path) -> None:
         pass
 
 
+def test_the_root_of_a_new_volume_counts_as_empty(tmp_path: Path) -> None:
+    (tmp_path / "lost+found").mkdir(0)
+    with BackupDirectory(tmp_path) as directory:
+        assert directory.store.list() == []
+
+
 def test_a_directory_needs_no_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def link(*_):
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))

@@ -63,6 +63,8 @@ def test_an_archive_that_cannot_answer_changes_nothing(space, tmp_path):
     assert f"the nearest --to is {format_ms(first)}" in error(first - 1)
     assert f"the nearest --to is {format_ms(second)}" in error(second + HOUR_MS)
     assert f"archived only until {format_ms(second)} (hint: the nearest" in error(second + 40_000)
+    series.add({b"a/new": b"1"}, time_ms=second + HOUR_MS, unseen_from_ms=second)
+    assert f"until {format_ms(second)} (hint: the nearest --to is {format_ms(second)})" in error(second + 40_000)
     assert "there is no archive" in error(second, tmp_path / "missing", exit_code=3)
     last_read = url / series.cuts[0].pieces[-1].file
     last_read.write_bytes(last_read.read_bytes()[:-1])

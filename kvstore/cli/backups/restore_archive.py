@@ -43,6 +43,7 @@ from kvstore.cli.backups.restore_cuts import (
     shortfall,
     stop_if_interrupted,
     warn_of_newer_data,
+    warn_of_unknown_keyspaces,
 )
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import Source, partly_restored
@@ -94,6 +95,8 @@ def archive_source(
     if at_ms is None:
         at_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
         check_newest(archive, chosen, at_ms)
+    elif not selection.only:
+        warn_of_unknown_keyspaces(archive, at_ms)
     warn_of_newer_data(archive, [one.cut for one in chosen], time_ms)
     restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
     incomplete = partly_restored(restoring, "restore a time before that restore began")

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kvstore.archive.catalog import NotRestorable, Series
-from kvstore.archive.cuts import Cut
+from kvstore.archive.cuts import LAG_MARGIN_MS, Cut
 from kvstore.archive.ownership import is_related
 from kvstore.archive.series_writer import REPLACED
 from kvstore.archive.view import ArchiveView, revision_of
@@ -22,9 +22,7 @@ from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
-
-LAG_MARGIN_MS = 2_000  # between the cuts of one round
+from kvstore.cli.render import note, visible
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,19 +114,34 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
 
 
 def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> None:
-    """A keyspace's cuts end early if they kept failing, if the follower stopped, or if --only left it out."""
+    """A keyspace's cuts end or pause if they kept failing, if the follower stopped, or if --only left it out."""
     if successor := archive.cluster_at().successor:
         note(f"warning: the times of this history may come from a wrong clock; newer cuts are in history {successor}")
-    ends = {span.keyspace.series: span.to_ms for span in archive.spans()}
-    cluster, wanted_ms = archive.cluster_at(time_ms), time_ms or max(ends.values())
-    for keyspace in (cut.keyspace for cut in cuts):
+    cluster, wanted_ms = archive.cluster_at(time_ms), time_ms or max(span.to_ms for span in archive.spans())
+    for cut in cuts:
+        keyspace, end_ms = cut.keyspace, archive.archived_until(cut)
         is_followed = not cluster.only or keyspace.name in cluster.only
         usual_lag_ms = 2 * cluster.interval_ms if is_followed and time_ms is None else 0  # behind other keyspaces
-        if ends[keyspace.series] + usual_lag_ms + LAG_MARGIN_MS < wanted_ms:
+        if end_ms + usual_lag_ms + LAG_MARGIN_MS < wanted_ms:
             note(
-                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(ends[keyspace.series])}, "
+                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
                 f"so it lacks any writes from then until {format_ms(wanted_ms)}"
             )
+
+
+def warn_of_unknown_keyspaces(archive: ArchiveView, time_ms: int) -> None:
+    """For a restore of all keyspaces, if the archive cannot tell which existed at the time."""
+    if names := archive.maybe_pruned(time_ms):
+        note(f"warning: left out, because any cuts of that time are pruned: {visible(', '.join(names[:20]))}")
+    cluster = archive.cluster_at(time_ms)
+    later = archive.unseen_change(cluster)
+    if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
+        created = sorted(name for series, name in later.keyspaces.items() if series not in cluster.keyspaces)
+        note(
+            "warning: keyspaces, credentials, limits or settings changed while nothing was archived, from "
+            f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has those of before"
+            + (f", and lacks the new keyspaces {visible(', '.join(created[:20]))}" if created else "")
+        )
 
 
 def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:

@@ -59,7 +59,8 @@ class RestSink:
         try:
             return await self._uploader.post(key, fields, final=("NOT_FOUND", *final), method=method)
         except CommandFailed as failed:
-            raise CommandFailed(failed.code, failed.message, hint=RESUME_HINT) from None
+            hint = f"raise the nodes' --max-value-bytes, then {RESUME_HINT}" if failed.code == "TOO_LARGE" else ""
+            raise CommandFailed(failed.code, failed.message, hint=hint or RESUME_HINT) from None
 
     async def stored(self, page_keys: int) -> AsyncGenerator[Item, None]:
         cursor: str | None = ""

@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Literal
 
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive, Chain, NoArchive, NotRestorable
+from kvstore.archive.cuts import LAG_MARGIN_MS
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.store import Store
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_archive import parallel_for
-from kvstore.cli.backups.restore_cuts import LAG_MARGIN_MS, warn_of_newer_data
+from kvstore.cli.backups.restore_cuts import warn_of_newer_data
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
@@ -99,18 +100,22 @@ def _resolve(url: str, archive: ArchiveView, keyspace: str, time_ms: int) -> Cha
     try:
         chain = archive.resolve(keyspace, time_ms)
         # A restore accepts a longer wait for the next cut. A rewind would delete all that was written meanwhile.
-        end_ms = max(span.to_ms for span in archive.spans() if span.keyspace.series == chain[-1].keyspace.series)
+        end_ms = archive.archived_until(chain[-1])
         if time_ms > end_ms + archive.cluster_at().interval_ms + LAG_MARGIN_MS:
-            raise NotRestorable(f"keyspace {keyspace!r} was archived only until {format_ms(end_ms)}")
+            raise _not_restorable(f"keyspace {keyspace!r} was archived only until {format_ms(end_ms)}", [end_ms])
         return chain
     except NoArchive:
         raise CommandFailed("NOT_FOUND", f"there is no archive at {url}", exit_code=failure.NOT_FOUND) from None
     except NotRestorable as error:
         if damage := archive.damage_at(time_ms):  # the damaged keyspace may be this one
             raise CommandFailed("DAMAGED", damage[0], hint="run kvctl archive verify") from None
-        nearest = [format_ms(one) for one in archive.nearest_ms(time_ms, keyspace)]
-        hint = f"the nearest --to is {' or '.join(nearest)}" if nearest else "kvctl archive list shows what it holds"
-        raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
+        raise _not_restorable(str(error), archive.nearest_ms(time_ms, keyspace)) from None
+
+
+def _not_restorable(message: str, nearest_ms: list[int]) -> CommandFailed:
+    nearest = [format_ms(one) for one in nearest_ms]
+    hint = f"the nearest --to is {' or '.join(nearest)}" if nearest else "kvctl archive list shows what it holds"
+    return CommandFailed("NOT_RESTORABLE", message, hint=hint, fields={"nearest": nearest})
 
 
 def _blocks(archive: Archive, chain: Chain, start: bytes, end: bytes) -> Iterator[list[State]]:
