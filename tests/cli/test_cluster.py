@@ -299,3 +299,14 @@ def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
         assert ctl("explain", "@base64:AA==").stdout.splitlines()[0] == "@base64:AA== does not exist"
         assert ctl("explain", "\udcff").stdout.startswith("@base64:/w== does not exist\n"), "a byte that a shell passed"
         assert ctl("shards", "merge", "--at", key).stdout == f"merged shard {child} into shard 2\n"
+
+
+def test_a_shard_of_any_keyspace_is_merged_by_its_id():
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        ctl("keyspaces", "create", "other")
+        ctl("put", "z", "v", "--keyspace", "other")
+        (left,) = (row["id"] for row in ctl.json("routes")["shards"] if row["keyspace"] == "other")
+        right = ctl.json("shards", "split", "--at", "m", "--keyspace", "other")["child"]
+        ctl("get", "z", "--keyspace", "other")
+        assert ctl("shards", "merge", str(left)).stdout == f"merged shard {right} into shard {left}\n"

@@ -330,9 +330,13 @@ async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
     if (shard is None) == (key is None):
         raise click.UsageError("specify a SHARD, or a KEY with --at")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        content = await rest.get(f"/v1/routes?keyspace={quote(target.keyspace, safe='')}")
+        query = f"?keyspace={quote(target.keyspace, safe='')}" if shard is None else ""  # an id is of any keyspace
+        rows = _list(await rest.get(f"/v1/routes{query}"), "shards")
+        keyspace = next((row["keyspace"] for row in rows if row["id"] == shard), target.keyspace)
         bounds = {
-            int(row["id"]): (field_bytes(row, "start"), field_bytes(row, "end")) for row in _list(content, "shards")
+            int(row["id"]): (field_bytes(row, "start"), field_bytes(row, "end"))
+            for row in rows
+            if row["keyspace"] == keyspace
         }
         if key is not None:
             shard = next((one for one, (_, end) in bounds.items() if end and end == key), None)
