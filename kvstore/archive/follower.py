@@ -28,7 +28,7 @@ from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.scratch import ScratchFailed
-from kvstore.backup.store import AlreadyExists, Store, StoreError, put
+from kvstore.backup.store import AlreadyExists, DiskFull, Store, StoreError, put
 from kvstore.base.clock import Clock
 from kvstore.base.errors import KVError, NotFound
 from kvstore.base.limits import MIB
@@ -187,7 +187,14 @@ class Follower:
                 if newest is not None and self._must_close():
                     self._may_close = bool(await self._blocking(partial(claim.close, self._location, survey.cluster)))
                     continue
-                await self._record_cluster(survey, always=not guest)
+                try:
+                    await self._record_cluster(survey, always=not guest)
+                except DiskFull:  # otherwise no follower would ever get to prune
+                    if guest or newest is None or not options.prunes:
+                        raise
+                    with suppress(BackupDamaged):
+                        await self._prune_to(shared.retain_ms)
+                    await self._record_cluster(survey, always=True)
                 break
         assert claim.manifest is not None
         if newest is None:
@@ -630,9 +637,12 @@ class Follower:
 
     async def _prune(self) -> None:
         newest = await self._blocking(self._claim.require)  # a later follower may retain more
+        await self._prune_to(newest.retain_ms)
+
+    async def _prune_to(self, retain_ms: int) -> None:
         now_ms = self._shared.now_ms()  # first, so that `label` notices any jump that this time includes
         self._shared.label()
-        cutoff_ms = retention.cutoff(now_ms, newest.retain_ms, self._shared.pause)
+        cutoff_ms = retention.cutoff(now_ms, retain_ms, self._shared.pause)
         pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
         if pruned.files:
             logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)

@@ -24,6 +24,7 @@ from kvstore.backup.store import (
     Store,
     StoreError,
     Upload,
+    disk_errors,
     is_listed,
     not_found,
 )
@@ -44,7 +45,7 @@ def holds_backup(store: Store) -> bool:
 
 
 class TarStore:
-    """Reading also raises BackupDamaged for an invalid tar, and OSError."""
+    """Reading also raises BackupDamaged for an invalid tar."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,7 +54,7 @@ class TarStore:
         if name not in self._members:
             raise not_found(name)
         offset, left = self._members[name]
-        with self.path.open("rb", buffering=0) as file:
+        with disk_errors(self.path, reading=True), self.path.open("rb", buffering=0) as file:
             file.seek(offset)
             while data := file.read(min(READ_BYTES, left)):
                 left -= len(data)
@@ -78,7 +79,7 @@ class TarStore:
     def _members(self) -> dict[str, tuple[int, int]]:
         """(offset, size) of each."""
         found: dict[str, tuple[int, int]] = {}
-        with self.path.open("rb") as file:
+        with disk_errors(self.path, reading=True), self.path.open("rb") as file:
             end = os.fstat(file.fileno()).st_size
             while (member := self._header(file)) is not None:
                 if member.type not in (tarfile.REGTYPE, tarfile.AREGTYPE) or not _is_name(member.name):

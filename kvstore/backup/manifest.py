@@ -208,8 +208,6 @@ def read(store: Store) -> Manifest:
         manifest = msgspec.json.decode(b"".join(store.read(MANIFEST)), type=Manifest)
     except FileNotFoundError:
         raise BackupDamaged(f"{MANIFEST} is missing: there is no backup here, or it was never finished") from None
-    except OSError as error:
-        raise BackupDamaged(f"{MANIFEST}: {error.strerror}") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{MANIFEST} can't be decoded: {error}") from None
     if not FORMAT <= manifest.format <= EXTENDED_FORMAT:

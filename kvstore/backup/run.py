@@ -67,6 +67,8 @@ class BackupRun:
         self._progressed = time.monotonic()
         self._restarts: Counter[int] = Counter()
         self._on_restart = on_restart
+        self._listed: dict[int, str] = {}  # the names of all keyspaces that this run has seen
+        self.deleted: list[str] = []  # those of them that the finished run left out
         self.pieces: defaultdict[int, list[PieceInfo]] = defaultdict(list)  # by keyspace number
 
     def adopt(self, piece: PieceInfo) -> None:
@@ -91,6 +93,8 @@ class BackupRun:
         finally:
             renewing.cancel()
             await asyncio.wait([renewing])
+        included = {keyspace.number for keyspace in keyspaces}
+        self.deleted = sorted({name for number, name in self._listed.items() if number not in included})
         reasons = {one.name: self._snapshots.inconsistency(one.number, self.pieces[one.number]) for one in keyspaces}
         return {name: reason for name, reason in sorted(reasons.items()) if reason}
 
@@ -101,6 +105,7 @@ class BackupRun:
         except KVError as error:
             await self._on_failure(error)
             return None
+        self._listed |= {keyspace.number: keyspace.name for keyspace in keyspaces}
         for keyspace in keyspaces:
             if self._snapshots.is_lost(keyspace.number, self.pieces[keyspace.number]):
                 await self._restart(keyspace)

@@ -150,7 +150,7 @@ class DirectoryStore:
 
     def read(self, name: str) -> Iterator[bytes]:
         path = self.path / check_name(name)
-        with _disk_errors(path, reading=True), path.open("rb", buffering=0) as file:
+        with disk_errors(path, reading=True), path.open("rb", buffering=0) as file:
             while data := file.read(READ_BYTES):
                 yield data
 
@@ -172,7 +172,7 @@ class DirectoryStore:
             self._create(name, data)
         except DiskFull:
             self._used_reserve = True
-            with _disk_errors(self.path / name):
+            with disk_errors(self.path / name):
                 for one in RESERVE:
                     with suppress(FileNotFoundError):
                         (self.path / one).unlink()
@@ -189,13 +189,13 @@ class DirectoryStore:
         return FileUpload(self.path, check_name(name), replace=True)
 
     def folders(self, prefix: str = "") -> list[str]:
-        with _disk_errors(self.path):
+        with disk_errors(self.path):
             entries = _entries(self.path / check_folder(prefix))
             return sorted(entry.name for entry in entries if entry.is_dir() and _is_folder_name(prefix + entry.name))
 
     def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
         folder = prefix[: prefix.rfind("/") + 1]
-        with _disk_errors(self.path):
+        with disk_errors(self.path):
             if folder and (not NAME.fullmatch(folder[:-1]) or (self.path / folder).is_file()):
                 return []
             return sorted(self._walk(folder, prefix, start, end))
@@ -213,13 +213,13 @@ class DirectoryStore:
 
     def delete(self, name: str) -> None:
         path = self.path / check_name(name)
-        with _disk_errors(path), suppress(FileNotFoundError):
+        with disk_errors(path), suppress(FileNotFoundError):
             path.unlink()
             sync_folder(path.parent)
 
     def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
         count = 0
-        with _disk_errors(self.path):
+        with disk_errors(self.path):
             for entry in _entries(self.path / UPLOADS):
                 with suppress(FileNotFoundError):
                     if time.time() - entry.stat().st_mtime >= older_than_seconds:
@@ -247,7 +247,7 @@ def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
 
 
 @contextmanager
-def _disk_errors(path: Path, *, reading: bool = False) -> Iterator[None]:
+def disk_errors(path: Path, *, reading: bool = False) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -294,7 +294,7 @@ class FileUpload:
         self._path = root / name
         self._part = root / UPLOADS / secrets.token_hex(16)
         self._replace = replace
-        with _disk_errors(self._path):
+        with disk_errors(self._path):
             self._owner = _other_owner(root)
             _make_durable_directory(self._part.parent, self._owner)
             self._file = create_private(self._part)
@@ -309,11 +309,11 @@ class FileUpload:
             self._part.unlink()
 
     def write(self, data: bytes) -> None:
-        with _disk_errors(self._path):
+        with disk_errors(self._path):
             self._file.write(data)
 
     def commit(self) -> None:
-        with _disk_errors(self._path):
+        with disk_errors(self._path):
             self._file.flush()
             self._set_access()
             sync_file(self._file.fileno())

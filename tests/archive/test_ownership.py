@@ -12,6 +12,7 @@ from kvstore.archive.histories import histories_in
 from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.scratch import ScratchFailed
+from kvstore.backup.store import DiskFull
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
 from tests.archive.model_cluster import World, failing, in_virtual_time, running
@@ -200,6 +201,26 @@ async def test_a_failed_merge_is_reported_and_without_temporary_space_a_base_is_
     await follower.maintain()
     await world.cut(follower)
     assert (world.kinds()[-1], follower.standing().prune_error, len(world.archive.spans())) == ("base", "", 1)
+
+
+@in_virtual_time
+async def test_a_follower_that_starts_on_a_full_disk_prunes_first(world):
+    follower = await world.started(increments_max=1)
+    await world.cut(follower, a="2")
+    await follower.maintain()
+    await world.cut(follower)
+    files = set(world.store.files)
+
+    def full(name):
+        if name not in world.store.files and not name.startswith("pruned/") and files <= set(world.store.files):
+            raise DiskFull("no space")
+
+    world.store.before = full
+    for options in ({}, {"retain": 1, "prunes": False}):
+        with pytest.raises(DiskFull):
+            await world.started(**options)
+    await world.started(retain=1)
+    assert (world.contents()["a"], world.check()) == ("2", 0)
 
 
 @in_virtual_time

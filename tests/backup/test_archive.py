@@ -19,6 +19,7 @@ import pytest
 from kvstore.backup.archive import place_for
 from kvstore.backup.destination import DestinationRefused
 from kvstore.backup.files import MANIFEST, open_backup
+from kvstore.backup.store import StoreError
 from kvstore.backup.verify import verify
 from tests.backup.pieces import (
     SOME_DATA,
@@ -167,3 +168,13 @@ def test_what_is_no_tar(tmp_path: Path) -> None:
     path.write_text("Dear Ada, " * 100)
     (problem,) = problems(path)
     assert problem.startswith(f"{path} is not a tar file, or is corrupt at byte 0")
+
+
+def test_a_tar_that_cannot_be_opened_is_not_called_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_, **__):
+        raise PermissionError(13, "Permission denied")
+
+    (tmp_path / "b.tar").touch()
+    monkeypatch.setattr(Path, "open", refuse)
+    with pytest.raises(StoreError, match=r"b\.tar: Permission denied"):
+        verify(open_backup(tmp_path / "b.tar"))

@@ -195,7 +195,9 @@ def test_a_keyspace_that_is_deleted_during_a_backup_is_left_out(bank, after_firs
 
     monkeypatch.setattr(BackupScope, "_rows", without_those_of_other_tests)
     after_first_piece.append(delete)
-    assert [one["name"] for one in bank.ctl.json("backup", "b")["keyspaces"]] == ["default"]
+    result = bank.ctl("backup", "b", "-o", "json")
+    assert [one["name"] for one in json.loads(result.stdout)["keyspaces"]] == ["default"]
+    assert f"keyspace {bank.name} was deleted during the backup" in result.stderr
     assert len(list(Path("b").iterdir())) == 1 + bank.ctl.json("backup", "verify", "b")["pieces"]
 
 

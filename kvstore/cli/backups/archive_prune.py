@@ -14,7 +14,7 @@ from kvstore.cli import failure
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, print_json, visible
+from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -72,6 +72,8 @@ async def prune(
     else:
         cuts, files = counted(pruned.cuts, "cut"), counted(pruned.files, "file")
         click.echo(f"would prune {cuts} and delete {files}" if dry_run else f"pruned {cuts}: deleted {files}")
+        if not pruned.files and not pruned.problems:
+            note("no chain has expired: a chain is kept until the base after it is older than the retention")
         for name, oldest in kept.items():
             click.echo(f"keyspace {visible(name)}: the oldest cut {'would be' if dry_run else 'is now'} {oldest}")
     if pruned.problems:

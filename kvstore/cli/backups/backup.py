@@ -125,6 +125,8 @@ async def take(
                 reused = sum(piece.file in kept for pieces in run.pieces.values() for piece in pieces)
                 for name, reason in per_shard.items():
                     note(f"warning: keyspace {name} is consistent only per shard: {reason}")
+                for name in run.deleted:
+                    note(f"warning: keyspace {name} was deleted during the backup, so its earlier keys are left out")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
                 await destination.seal(finished)
                 note_restoring(finished.restoring)

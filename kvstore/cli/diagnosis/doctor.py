@@ -490,7 +490,10 @@ def _archives(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"the archive at {archive['location']} is not being pruned: {error}",
                 why="it grows until its storage is full, and then stores no more cuts",
-                next=[f"kvctl archive prune {url} --dry-run", "check that the follower may write and delete files there"],
+                next=[
+                    f"kvctl archive prune {url} --dry-run",
+                    "check that the follower may write and delete there",
+                ],
             )
         behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
         if not behind:
