@@ -581,7 +581,7 @@ class Follower:
         if not options.only:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
         changed = {name for name, value in fields.items() if newest is None or getattr(newest, name) != value}
-        if always or changed:
+        if always or changed or self._claim.needs_renewal:
             time_ms = shared.label(after=newest.time_ms if newest else 0)
             shared.usual_lag_ms = _usual_lag_ms(newest)
             if changed & {"settings", "policy", "keyspaces"}:

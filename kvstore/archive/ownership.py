@@ -142,7 +142,8 @@ class Claim:
     def __init__(self, archive: Archive, rng: random.Random, *, guest: bool) -> None:
         self._archive = archive
         self._rng = rng
-        self._id = rng.randbytes(8).hex()
+        self._random = rng.randbytes(8).hex()
+        self._id: str | None = None  # begins with the time of its first manifest, so later followers have greater ids
         self.guest = guest
         self.manifest: ClusterManifest | None = None  # the newest
 
@@ -163,18 +164,19 @@ class Claim:
         if newest is not None and newest.successor:  # a rival has just closed it
             fields = {**fields, "format": newest.format, "successor": newest.successor}
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
+        own_id = self._id or f"{time_ms:015}-{self._random}"
         manifest = cuts.sealed(
             ClusterManifest(
                 archive=newest.archive if newest else self._rng.randbytes(16).hex(),
                 time_ms=time_ms,
                 number=self._next_number(),
                 previous=newest.checksum if newest else "",
-                follower=newest.follower if newest and stays else self._id,
+                follower=newest.follower if newest and stays else own_id,
                 **fields,
             )
         )
         put(archive.store, cuts.cut_name(CLUSTER, manifest.number), cuts.encode(manifest))
-        archive.id, self.manifest = manifest.archive, manifest
+        archive.id, self.manifest, self._id = manifest.archive, manifest, own_id
         return manifest
 
     def close(self, location: Store, cluster: str) -> ClusterManifest | None:
@@ -211,10 +213,22 @@ class Claim:
             put(store, name, cuts.encode(own))
         if newest.archive != own.archive:
             raise Refused("another archive has replaced the one that this follower wrote to")
-        if newest.follower != self._id and not (self.guest and newest.cluster == own.cluster):
+        if newest.cluster != own.cluster if self.guest else self._is_later(newest.follower):
             raise Superseded("another follower has taken over the archive")
         self.manifest = newest
         return newest
+
+    def _is_later(self, follower: str) -> bool:
+        """Release 0.4's ids have no time.
+
+        Invariant: only a later follower displaces one. If manifests are lost, a guest names an earlier owner, or none.
+        """
+        return follower > (self._id or "") if "-" in follower else bool(follower)
+
+    @property
+    def needs_renewal(self) -> bool:
+        """Whether the newest manifest fails to name this follower, which must then append one."""
+        return not self.guest and (self.manifest is None or self.manifest.follower != self._id)
 
     def require_present(self) -> None:
         """Cheaper than `require`. While a volume is unmounted, its mount point takes writes that are then lost."""

@@ -9,7 +9,7 @@ import pytest
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, Superseded
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import DiskFull
@@ -221,6 +221,24 @@ async def test_a_follower_that_starts_on_a_full_disk_prunes_first(world):
             await world.started(**options)
     await world.started(retain=1)
     assert (world.contents()["a"], world.check()) == ("2", 0)
+
+
+@pytest.mark.parametrize("lost", [1, 2, 3])
+@pytest.mark.parametrize("how", ["deleted", "damaged"])
+@in_virtual_time
+async def test_a_cut_on_request_displaces_no_follower_whose_manifest_was_lost(world, lost, how):
+    first, _, newest = [await world.started() for _ in range(3)]
+    owner = world.archive.cluster_at().follower
+    for name in world.store.list("cuts/cluster/")[-lost:]:
+        world.store.files[name] = b"damaged"
+        if how == "deleted":
+            del world.store.files[name]
+    world.cluster.settings["changed"] = True
+    await world.follower().cut()
+    await world.cut(newest, a="2")
+    assert (world.contents()["a"], world.archive.cluster_at().follower) == ("2", owner)
+    with pytest.raises(Superseded):
+        await first.step()
 
 
 @in_virtual_time
