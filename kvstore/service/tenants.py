@@ -2,7 +2,7 @@
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit.
-Invariant: renewals have a bucket of their own, so no debt of other operations delays them.
+Invariant: renewals and the cuts of backups have buckets of their own, so no debt of other operations delays them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import traits
 from kvstore.operations.leases import GrantLease
+from kvstore.operations.snapshots import CheckCut, TakeCut
 from kvstore.operations.traits import Operation
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
 RENEWALS_PER_SECOND_MIN = 1_000  # what a node admits for a keyspace beside its rate limit, however low that is
 RENEWALS_PER_LEASE = 2  # added per second: clients renew at a third of the TTL, which is at least 2 s in etcd
+CUTS_PER_SECOND = 20  # that a node takes or checks for a keyspace, beside its rate limit
+_CUTS = frozenset({TakeCut, CheckCut})
 _CHANGES = traits.kinds_with(lambda row: row.access in ("write", "admin")) - traits.RENEWALS
 
 
@@ -71,6 +74,7 @@ class Tenants:
         self._now_ms = now_ms
         self.buckets: dict[int, Bucket] = {}  # of the keyspaces that have had a rate limit
         self._renewals: dict[int, Bucket] = {}  # likewise
+        self._cuts: dict[int, Bucket] = {}  # likewise
         self._shed_cost = defaultdict(int) if shed_cost is None else shed_cost  # by keyspace
 
     @classmethod
@@ -82,8 +86,8 @@ class Tenants:
         policy = self._policy.current
         tenant = None if policy is None else policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
-            self.buckets.pop(keyspace, None)
-            self._renewals.pop(keyspace, None)
+            for buckets in (self.buckets, self._renewals, self._cuts):
+                buckets.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
         cost = traits.count(operations)
         meter = self._meters.get(keyspace) if tenant is None else self._meters[keyspace]
@@ -140,23 +144,22 @@ class Tenants:
     def _limit_rate(self, keyspace: int, operations: Sequence[Operation], count: int, limit: int, meter: Meter) -> None:
         try:
             if traits.RENEWALS.issuperset(map(type, operations)):
-                self._charge_renewals(keyspace, count, limit, meter)
+                allowance = max(limit, RENEWALS_PER_SECOND_MIN) + RENEWALS_PER_LEASE * meter.usage.leases
+                self._charge_beside(self._renewals, keyspace, count, allowance, "renewals")
+            elif _CUTS.issuperset(map(type, operations)):
+                self._charge_beside(self._cuts, keyspace, count, CUTS_PER_SECOND, "cuts")
             else:
                 self._charge(keyspace, count, limit, meter)
         except RateLimited:
             self._shed_cost[keyspace] += traits.cost(operations)
             raise
 
-    def _charge_renewals(self, keyspace: int, count: int, limit: int, meter: Meter) -> None:
-        now_ms, allowance = (
-            self._now_ms(),
-            max(limit, RENEWALS_PER_SECOND_MIN) + RENEWALS_PER_LEASE * meter.usage.leases,
-        )
-        if (bucket := self._renewals.get(keyspace)) is None:
-            bucket = self._renewals[keyspace] = Bucket(allowance)
+    def _charge_beside(self, buckets: dict[int, Bucket], keyspace: int, count: int, allowance: int, what: str) -> None:
+        if (bucket := buckets.get(keyspace)) is None:
+            bucket = buckets[keyspace] = Bucket(allowance)
         bucket.limit = allowance
-        if wait_ms := bucket.take(count, share=1.0, now_ms=now_ms):
-            raise RateLimited(f"the keyspace is limited to {allowance:,} renewals per second", retry_after_ms=wait_ms)
+        if wait_ms := bucket.take(count, share=1.0, now_ms=self._now_ms()):
+            raise RateLimited(f"the keyspace is limited to {allowance:,} {what} per second", retry_after_ms=wait_ms)
 
     def _charge(self, keyspace: int, cost: int, limit: int, meter: Meter) -> None:
         now_ms = self._now_ms()

@@ -12,9 +12,9 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
 from kvstore.operations.etcd import CompactTo, NestedTxn, Range, Remove, Update
 from kvstore.operations.leases import GrantLease, RenewLease, RevokeLease
-from kvstore.operations.snapshots import RenewSnapshot
+from kvstore.operations.snapshots import CheckCut, RenewSnapshot, TakeCut, TakeSnapshot
 from kvstore.router.attempts import may_retry
-from kvstore.service.tenants import RENEWALS_PER_SECOND_MIN, Tenants
+from kvstore.service.tenants import CUTS_PER_SECOND, RENEWALS_PER_SECOND_MIN, Tenants
 
 PUT, DELETE = Put(0, b"k", b"v"), Delete(0, b"k")
 
@@ -115,6 +115,18 @@ def test_renewals_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
         edge.write(renewal)
     edge.now_ms = 10
     edge.write(renewal)
+
+
+def test_the_cuts_of_backups_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
+    edge, cut = Edge(Tenant(rate_limit=10)), TakeCut(0, b"", b"", 1_000)
+    edge.write(Batch(0, [PUT] * 1_000))
+    for others in ([TakeSnapshot(0, b"", b"", 1_000)], [cut, Get(0, b"k")]):
+        with pytest.raises(RateLimited, match="operations"):
+            edge.tenants.admit(1, others, write=False)
+    for one in [cut, CheckCut(0, b"", b"", 0, "token")] * (CUTS_PER_SECOND // 2):
+        edge.tenants.admit(1, [one], write=False)
+    with pytest.raises(RateLimited, match="cuts"):
+        edge.tenants.admit(1, [cut], write=False)
 
 
 def test_renewals_do_not_use_up_the_rate_limit():
