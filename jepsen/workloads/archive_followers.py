@@ -22,7 +22,7 @@ from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import HISTORIES
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.histories import adopted_id, history_at
-from kvstore.archive.ownership import ForeignArchive, Refused, Superseded
+from kvstore.archive.ownership import STEP_BACK_MS_MAX, ForeignArchive, Refused, Superseded
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import BackupDamaged, Frame
@@ -266,7 +266,11 @@ class _Guest(_Process):
         async with self._owner.new_rest() as rest, _ObservedCluster(rest, self._reader, self) as cluster:
             follower = self._follower(cluster, Options())
             work = follower.cut(base=self._owner.rng.random() < 0.25)
-            await self._on_request(follower, work, self._marker, len(self._reader.damaged))
+            try:
+                await self._on_request(follower, work, self._marker, len(self._reader.damaged))
+            except Refused as error:  # it vouches for no time if the clock went far back meanwhile
+                if type(error) is not Refused or self._reader.jumped_ms < STEP_BACK_MS_MAX:
+                    raise
 
 
 class _Intruder(_Process):

@@ -52,6 +52,11 @@ class Reader:
         offset = time_ms / 1_000 - self._clock()
         self._offsets = min(self._offsets[0], offset), max(self._offsets[1], offset)
 
+    @property
+    def jumped_ms(self) -> float:
+        """How much the times that nodes told have differed. A restarted node may know only wrong clocks."""
+        return 1_000 * (self._offsets[1] - self._offsets[0])
+
     def on_taken(self, token: str, sent: float) -> None:
         self._taken[token] = sent, self._clock(), asyncio.create_task(self._scan(token))
 
