@@ -121,7 +121,7 @@ class Archive:
     def _numbers(self, folder: str, series: str, first: int = 0) -> list[int]:
         prefix = f"{folder}/{series}/"
         found = map(cuts.NUMBERED.fullmatch, self.store.list(prefix, f"{prefix}{first:012}" if first else ""))
-        return [int(match["number"]) for match in found if match]
+        return [int(match["number"]) for match in found if match and cuts.is_own(match[0])]
 
     def cut(self, series: str, number: int, *, merged: bool = False) -> Cut:
         """One manifest, checked in itself but not against its neighbours."""

@@ -171,6 +171,15 @@ class _Version(msgspec.Struct):
     format: int
 
 
+def is_own(name: str) -> bool:
+    """Whether a history can have this file. File servers and sync tools add others, which must disturb nothing."""
+    if found := NUMBERED.fullmatch(name):
+        series, number = found["series"], int(found["number"])
+        kinds = (cut_name, floor_name) if series == CLUSTER else (cut_name, floor_name, base_name, request_name)
+        return any(name == kind(series, number) for kind in kinds)
+    return bool(PIECE.fullmatch(name) or IDLE.fullmatch(name))
+
+
 def cut_name(series: str, number: int) -> str:
     return f"cuts/{series}/{number:012}.json"
 

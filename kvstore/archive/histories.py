@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container
 from itertools import chain, count
 
-from kvstore.archive.cuts import CLUSTER, HISTORIES
+from kvstore.archive.cuts import CLUSTER, HISTORIES, is_own
 from kvstore.backup.store import Store, SubStore
 
 FIRST = "main"
@@ -29,6 +29,11 @@ def folder_of(history: str) -> str:
     return "" if history == FIRST else f"{HISTORIES}{history}/"
 
 
+def is_of_a_history(name: str) -> bool:
+    """For a name at the location."""
+    return is_own(name.split("/", 2)[-1] if name.startswith(HISTORIES) else name)
+
+
 def adopted_id(cluster: str, taken: Container[str]) -> str:
     """Two followers of one cluster that adopt a location at once thus choose the same history."""
     ids = chain([cluster[:ID_CHARS]], (f"{cluster[:ID_CHARS]}-{number}" for number in count(2)))
@@ -38,4 +43,4 @@ def adopted_id(cluster: str, taken: Container[str]) -> str:
 def has_files(store: Store) -> bool:
     """Whether any manifest or piece of an archive is there. A directory may keep folders that are empty."""
     folders = (f"{top}{series}/" for top in ("cuts/", "pieces/") for series in store.folders(top))
-    return any(map(store.list, chain([f"cuts/{CLUSTER}/"], folders)))
+    return any(is_own(name) for folder in chain([f"cuts/{CLUSTER}/"], folders) for name in store.list(folder))

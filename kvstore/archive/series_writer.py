@@ -365,7 +365,8 @@ class SeriesWriter:
         if not {piece.file for piece in cut.pieces} <= set(stored):
             return False
         name = cuts.cut_name(series, cut.number)
-        if archive.store.list(f"cuts/{series}/", name)[:1] not in ([], [name]):  # it is free only because it was lost
+        later = filter(cuts.is_own, archive.store.list(f"cuts/{series}/", name))
+        if next(later, name) != name:  # it is free only because it was lost
             return False
         with suppress(BackupDamaged, KeyMismatch):  # the number before it may have been lost, and then taken again
             if cut.number > 1 and archive.cut(series, cut.number - 1).checksum != cut.previous:

@@ -148,7 +148,7 @@ class Verification:
             elif cuts.IDLE.fullmatch(name):
                 with self._checking(name):
                     self._check_idle(name)
-            elif (found := cuts.NUMBERED.fullmatch(name)) and name in _names_of(found["series"], int(found["number"])):
+            elif (found := cuts.NUMBERED.fullmatch(name)) and cuts.is_own(name):
                 self._refers_to(found["series"], 0)
                 if name == cuts.floor_name(found["series"], int(found["number"])):
                     with self._checking(name):
@@ -220,11 +220,6 @@ class Verification:
                     report.pieces += 1
                     report.records += file.piece.records
                     report.file_bytes += file.piece.file_bytes
-
-
-def _names_of(series: str, number: int) -> tuple[str, ...]:
-    names = cuts.cut_name(series, number), cuts.floor_name(series, number)
-    return names if series == CLUSTER else (*names, cuts.base_name(series, number), cuts.request_name(series, number))
 
 
 def _revisions_at(cut: Cut, before: Revisions | None) -> Revisions | None:

@@ -82,6 +82,9 @@ class TarStore:
         with disk_errors(self.path, reading=True), self.path.open("rb") as file:
             end = os.fstat(file.fileno()).st_size
             while (member := self._header(file)) is not None:
+                if member.isdir() and member.name == "." and not found:  # from `tar -C BACKUP .`
+                    continue
+                member.name = member.name.removeprefix("./")
                 if member.type not in (tarfile.REGTYPE, tarfile.AREGTYPE) or not _is_name(member.name):
                     raise BackupDamaged(f"{self.path} holds {member.name!r}, which is not part of a backup")
                 if member.name in found:

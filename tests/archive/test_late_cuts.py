@@ -118,3 +118,9 @@ def test_an_archive_of_release_0_4_names_the_keyspaces_that_may_be_pruned(ctl, m
     busy.add(kind="base", time_ms=NOW_MS + 3 * STEP_MS)
     retention.prune(Archive(made.store), NOW_MS + HOUR_MS)
     assert f"are pruned: {busy.info.name}" in ctl("restore", "arc", "--at", at(2)).stderr
+
+
+def test_a_follower_that_started_but_stored_no_cut_is_noticed(ctl, made):  # noqa: F811
+    made.keyspace(next(NAMES)).add({b"k": b"1"})
+    made.set_cluster(NOW_MS + HOUR_MS)
+    assert f"archived only until {at(1)}" in ctl("restore", "arc").stderr

@@ -242,6 +242,27 @@ async def test_a_cut_on_request_displaces_no_follower_whose_manifest_was_lost(wo
 
 
 @in_virtual_time
+async def test_files_that_other_programs_add_disturb_nothing(world):
+    follower = await world.started(increments_max=2, retain=60)
+    strays = set()
+    for number in range(8):
+        folders = {name[:end] for name in world.store.files for end in range(len(name)) if name[end - 1] == "/"}
+        for folder in {"", "histories/", *folders} - {one for one in folders if "@" in one}:
+            strays |= {folder + name for name in ("Thumbs.db", "@eaDir/x", "0", "999999999999.json.bak")}
+        strays.add(f"cuts/{world.shop.info.series}/999999999999")
+        world.store.files |= dict.fromkeys(strays, b"other")
+        await world.cut(follower, a=str(number))
+        await follower.maintain()
+        assert (world.contents()["a"], follower.standing().prune_error) == (str(number), "")
+        await world.follower().cut()
+        follower = await world.started(increments_max=2)
+    view = ArchiveView(world.store)
+    assert (view.check(lambda _: None), len(view.spans()), list(histories_in(world.store))) == ([], 1, ["main"])
+    assert view.floor(world.shop.info.series) > 1
+    assert strays <= world.store.files.keys()
+
+
+@in_virtual_time
 async def test_cuts_take_their_time_from_the_cluster(world):
     start_ms = world.wall_ms()
     world.cluster.time_ms = lambda: world.wall_ms() - world.skew_ms

@@ -251,6 +251,7 @@ def test_a_keyspace_without_a_cut_fails_the_restore_of_the_others(made):
         result = Kvctl(empty.endpoints[0])("restore", "arc", exit_code=1)
         assert "restored 1 key" in result.stdout
         assert "never completed: huge" in result.stderr
+        assert "has no cut of huge" in Kvctl(empty.endpoints[0]).error("archive", "verify", "arc", exit_code=1)
 
 
 def test_a_keyspace_whose_cuts_end_before_those_of_others_is_named(ctl, made):

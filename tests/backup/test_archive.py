@@ -178,3 +178,10 @@ def test_a_tar_that_cannot_be_opened_is_not_called_damaged(tmp_path: Path, monke
     monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(StoreError, match=r"b\.tar: Permission denied"):
         verify(open_backup(tmp_path / "b.tar"))
+
+
+def test_a_backup_that_tar_packed_from_within_its_folder(tmp_path: Path) -> None:
+    (folder := tmp_path / "monday").mkdir()
+    write_backup(folder, SOME_DATA, ())
+    subprocess.run(["tar", "--format=ustar", "-cf", tmp_path / "b.tar", "-C", folder, "."], check=True)
+    assert problems(tmp_path / "b.tar") == []

@@ -139,7 +139,7 @@ async def _follow(follower: Follower, rest: Rest, url: str, interval: float) -> 
 
 async def _last_cut(follower: Follower, stop: asyncio.Event) -> None:
     """Raises CommandFailed unless the archive then holds every write that was acknowledged before the stop."""
-    hint = "the latest writes are not in the archive; kvctl archive cut stores them"
+    hint = "the latest writes may not be in the archive; kvctl archive cut stores them"
     if follower.is_started:
         logger.info("taking a last cut; a second signal skips it")
         now = asyncio.get_running_loop().time

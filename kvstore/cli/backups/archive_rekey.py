@@ -7,8 +7,9 @@ import time
 
 import click
 
+from kvstore.archive.histories import is_of_a_history
 from kvstore.archive.rekey import has_outdated_follower, rekey_file
-from kvstore.backup.encryption import KeyMismatch, Keys
+from kvstore.backup.encryption import KeyMismatch, Keys, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Backend
 from kvstore.cli.backups.storage_options import Storage, storage_options
@@ -50,7 +51,7 @@ def _outdated_follower() -> CommandFailed:
 async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int]:
     """The number of files, and of those that had another key."""
     names = await in_daemon_thread(backend.list)
-    if not names:
+    if not any(map(is_of_a_history, names)):
         raise CommandFailed("INVALID", f"{url} holds no archive")
     if await has_outdated_follower(backend, keys, in_daemon_thread, time.time_ns() // 1_000_000):
         raise _outdated_follower()
@@ -60,7 +61,8 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
         try:
             return await in_daemon_thread(functools.partial(rekey_file, backend, name, keys))
         except (KeyMismatch, BackupDamaged) as error:  # one bad file must not keep the others on an old key
-            problems.append(error.with_traceback(None))
+            if is_of_a_history(name) or not isinstance(error, NotEncrypted):  # or else another program put it there
+                problems.append(error.with_traceback(None))
             return False
 
     changed = 0

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import click
 
 from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.histories import FIRST, histories_in
 from kvstore.archive.verify import Report, Verification
+from kvstore.archive.view import ArchiveView
 from kvstore.backup.encryption import WrongKey
 from kvstore.backup.store import Store
 from kvstore.cli import failure
@@ -19,6 +22,8 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.render import bytes_text, counted, note, print_json
 from kvstore.cli.target import Target, kvctl_command
 
+NEW_KEYSPACE_SECONDS = 3.0
+
 
 @click.command("verify", short_help="Check every manifest, link and checksum of an archive.")
 @click.argument("url", metavar="URL")
@@ -29,7 +34,7 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
     """Read the whole archive, and check that every cut can be restored.
 
     No cluster is needed, and a follower may be running. Exits with 0 if the archive is valid; otherwise prints the
-    problems and exits with 1. A gap is not a problem.
+    problems and exits with 1. A gap is not a problem, but a keyspace without any cut is.
     """
     stores = {history: storage.open_history(url, history)} if history else histories_in(storage.open(url))
     report = Report()
@@ -37,12 +42,14 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
         _verify(url, store, report, "" if one == FIRST else f"history {one}: ")
     problems = report.problems
     gaps = None if problems else sum(span.gap is not None for one in stores.values() for span in Archive(one).spans())
+    without_cut = [] if problems else await _without_cut(list(stores.values()))
     if target.json:
         print_json(
             {
                 "url": url,
-                "sound": not problems,
+                "sound": not problems and not without_cut,
                 "problems": problems,
+                "without_cut": without_cut,
                 "keyspaces": report.series,
                 "cuts": report.cuts,
                 "gaps": gaps,
@@ -61,6 +68,9 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
         raise CommandFailed("DAMAGED", f"{url} is not a valid archive ({count}): {report.damage[0]}", hint=hint)
     if report.wrong_key:
         raise CommandFailed(WrongKey.code, report.wrong_key[0], hint="add that key to the key file, and verify again")
+    if without_cut:
+        message = f"{url} has no cut of {', '.join(without_cut[:SHOWN_MAX])}: the first base is incomplete or lost"
+        raise CommandFailed("INCOMPLETE", message, hint="all else is valid; a running follower may still be reading it")
     if not target.json:
         click.echo(
             f"{url} is valid: {counted(report.cuts, 'cut')} of {counted(len(report.names), 'keyspace')}, "
@@ -70,6 +80,16 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
             note(f"it has {counted(gaps, 'gap')}; see kvctl archive list")
         if report.unlisted:
             note(f"not checked: {counted(report.unlisted, 'piece')} that no manifest lists")
+
+
+async def _without_cut(stores: list[Store]) -> list[str]:
+    """The keyspaces that a restore would lack. A follower gets a moment to store a new one."""
+    views = [ArchiveView(store) for store in stores]
+    missing = {name for view in views if not view.cluster_at().successor for name in view.without_cut()}
+    if missing:
+        await asyncio.sleep(NEW_KEYSPACE_SECONDS)
+        missing &= {name for store in stores for name in ArchiveView(store).without_cut()}
+    return sorted(missing)
 
 
 def _verify(url: str, store: Store, report: Report, label: str) -> None:

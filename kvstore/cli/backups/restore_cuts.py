@@ -117,7 +117,8 @@ def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | Non
     """A keyspace's cuts end or pause if they kept failing, if the follower stopped, or if --only left it out."""
     if successor := archive.cluster_at().successor:
         note(f"warning: the times of this history may come from a wrong clock; newer cuts are in history {successor}")
-    cluster, wanted_ms = archive.cluster_at(time_ms), time_ms or max(span.to_ms for span in archive.spans())
+    cluster = archive.cluster_at(time_ms)
+    wanted_ms = time_ms or max(cluster.time_ms, *(span.to_ms for span in archive.spans()))
     for cut in cuts:
         keyspace, end_ms = cut.keyspace, archive.archived_until(cut)
         is_followed = not cluster.only or keyspace.name in cluster.only
