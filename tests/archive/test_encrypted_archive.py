@@ -122,7 +122,7 @@ def test_rekey_fails_while_any_file_needs_another_key(monkeypatch):
     ctl, backend, convert = Kvctl("127.0.0.1:1"), open_store("archive"), archive_rekey.rekey_file
     assert "no archive" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
     put(backend, "Thumbs.db", b"not encrypted")
-    assert "no archive" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
+    assert "NOT_ENCRYPTED" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
     put(EncryptedStore(backend, Keys([NEW])), f"pruned/cluster/{2:012}", b"")
     put(EncryptedStore(backend, Keys([b"x" * 32])), "a", b"1")
     put(EncryptedStore(backend, Keys([OLD])), "b", b"2")

@@ -51,17 +51,19 @@ def _outdated_follower() -> CommandFailed:
 async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int]:
     """The number of files, and of those that had another key."""
     names = await in_daemon_thread(backend.list)
-    if not any(map(is_of_a_history, names)):
+    if not names:
         raise CommandFailed("INVALID", f"{url} holds no archive")
     if await has_outdated_follower(backend, keys, in_daemon_thread, time.time_ns() // 1_000_000):
         raise _outdated_follower()
     problems: list[KeyMismatch | BackupDamaged] = []
+    is_archive = any(map(is_of_a_history, names))
 
     async def convert(name: str) -> bool:
         try:
             return await in_daemon_thread(functools.partial(rekey_file, backend, name, keys))
         except (KeyMismatch, BackupDamaged) as error:  # one bad file must not keep the others on an old key
-            if is_of_a_history(name) or not isinstance(error, NotEncrypted):  # or else another program put it there
+            is_foreign = is_archive and isinstance(error, NotEncrypted) and not is_of_a_history(name)
+            if not is_foreign:
                 problems.append(error.with_traceback(None))
             return False
 
