@@ -107,7 +107,7 @@ class Cut(Document, frozen=True, kw_only=True):
     pieces: tuple[PieceInfo, ...] = ()  # in key order; `file` is the whole name in the store
     reason: str = ""  # why the series ended, or needed another base
     gap_from_ms: Milliseconds | None = None  # nothing is known of the keyspace between then and `time_ms`
-    unseen_from_ms: Milliseconds | None = None  # it is late: its changes were made at unknown times since then
+    unseen_from_ms: Milliseconds | None = None  # set after an outage: when a follower last checked the keyspace
 
     @property
     def records(self) -> int:

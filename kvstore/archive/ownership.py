@@ -35,9 +35,7 @@ from kvstore.base.ids import family_of
 
 logger = logging.getLogger(__name__)
 
-SILENCE_INTERVALS = 2  # without a write for this long, a history's follower is taken to have stopped
-SILENCE_MARGIN_MS = 2_000
-SILENCE_MS_MAX = 120_000
+SILENCE_MS_MAX = 120_000  # without a write for this long, or for its usual lag, a follower is taken to have stopped
 EARLIER_MAX = 64
 STEP_BACK_MS_MAX = 300_000  # after a smaller step of the clock, the times of cuts stand still until it has caught up
 HISTORIES_MAX = 16  # a clock that keeps jumping starts no more
@@ -125,7 +123,7 @@ async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Block
     """Whether a follower is writing to the history. If the last write is recent, this waits for another."""
     archive.id = newest.archive
     before_ms = await blocking(archive.latest_ms)
-    silence_ms = min(SILENCE_MS_MAX, SILENCE_INTERVALS * newest.interval_ms + SILENCE_MARGIN_MS)
+    silence_ms = min(SILENCE_MS_MAX, newest.usual_lag_ms)
     if (wait_ms := min(silence_ms, before_ms + silence_ms - now_ms)) <= 0:
         return False
     logger.info("waiting %.0f s to see whether cluster %s is still being archived", wait_ms / 1_000, newest.cluster)
@@ -213,7 +211,8 @@ class Claim:
             put(store, name, cuts.encode(own))
         if newest.archive != own.archive:
             raise Refused("another archive has replaced the one that this follower wrote to")
-        if newest.cluster != own.cluster if self.guest else self._is_later(newest.follower):
+        is_displaced = (newest.cluster != own.cluster) if self.guest else self._is_later(newest.follower)
+        if is_displaced:
             raise Superseded("another follower has taken over the archive")
         self.manifest = newest
         return newest

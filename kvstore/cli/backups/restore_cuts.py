@@ -122,8 +122,8 @@ def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | Non
     for cut in cuts:
         keyspace, end_ms = cut.keyspace, archive.archived_until(cut)
         is_followed = not cluster.only or keyspace.name in cluster.only
-        usual_lag_ms = 2 * cluster.interval_ms if is_followed and time_ms is None else 0  # behind other keyspaces
-        if end_ms + usual_lag_ms + LAG_MARGIN_MS < wanted_ms:
+        lag_ms = cluster.usual_lag_ms if is_followed and time_ms is None else LAG_MARGIN_MS  # behind other keyspaces
+        if end_ms + lag_ms < wanted_ms:
             note(
                 f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
                 f"so it lacks any writes from then until {format_ms(wanted_ms)}"
