@@ -16,7 +16,13 @@ BUGS = (
         name="renewal-over-rate-limit",
         says="Renewals wait until another caller's batch over the rate limit is paid off.",
         seen="kvstore 0.3.0",
-        patches=(Edit("kvstore.service.tenants:Tenants._limit_rate", "self._charge_renewals(", "self._charge("),),
+        patches=(
+            Edit(
+                "kvstore.service.tenants:Tenants._limit_rate",
+                'self._charge_beside(self._renewals, keyspace, count, allowance, "renewals")',
+                "self._charge(keyspace, count, limit, meter)",
+            ),
+        ),
         world=_beside("over_limit"),
     ),
     Bug(
