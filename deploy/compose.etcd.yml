@@ -4,7 +4,7 @@
 #   make secret
 #   export COMPOSE_FILE=docker-compose.yml:deploy/compose.etcd.yml
 #   docker compose build n1 && docker compose up -d
-#   until docker compose exec -T n1 kvctl status; do sleep 1; done
+#   until docker compose exec -T n1 kvstore-ready; do sleep 1; done
 #   etcdctl --endpoints 127.0.0.1:23791 put greeting hello
 
 x-etcd: &etcd

@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Container health check: exits with 0 if `GET /readyz` succeeds.
 
 It runs every two seconds, and the image has no precompiled standard library. A plain socket needs a third of the CPU
