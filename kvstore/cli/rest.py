@@ -53,8 +53,18 @@ class Rest:
 
     def session(self, **options: Any) -> aiohttp.ClientSession:
         """A new session that sends the credentials and follows no redirect. The caller closes it."""
-        connector = ClosingConnector(ssl=self._credentials.ssl_context() or True)
-        return aiohttp.ClientSession(connector=connector, middlewares=[self._send], **options)
+        credentials = self._credentials
+
+        class Request(aiohttp.ClientRequest):
+            """Uses the current CA and certificate files, because a session may outlive their rotation."""
+
+            def __init__(self, *arguments: Any, **keywords: Any) -> None:
+                keywords["ssl"] = credentials.ssl_context() or True
+                super().__init__(*arguments, **keywords)
+
+        return aiohttp.ClientSession(
+            connector=ClosingConnector(), request_class=Request, middlewares=[self._send], **options
+        )
 
     async def _send(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         assert request.is_ssl() or not self._credentials.tls, "build URLs with Rest.url"

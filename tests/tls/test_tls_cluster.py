@@ -15,7 +15,9 @@ import pytest
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
+from kvstore.cli.rest import Rest
 from kvstore.client import Client
+from kvstore.client.credentials import Credentials
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node
@@ -101,6 +103,24 @@ async def test_reload(pki, monkeypatch, caplog):
         lines = (await call(node.address, "/metrics", pki.context()))[1].decode().splitlines()
         (line,) = [line for line in lines if line.startswith('kvstore_tls_expiry_seconds{kind="node"}')]
         assert 80_000 < float(line.split()[1]) <= 86_401
+
+
+async def test_an_open_session_of_kvctl_follows_a_ca_rotation(pki, monkeypatch):
+    monkeypatch.setattr("kvstore.transport.tls.POLL_SECONDS", 0.02)
+    async with LocalCluster(1, **pki.settings) as cluster:
+        node, issuer = cluster.nodes["n1"], make_ca()
+        before, url, trusted = node.tls.contexts, f"https://{node.address}", pki.directory / "trusted.crt"
+        trusted.write_bytes(pki.ca.read_bytes())
+        rest = Rest((url,), timeout=10, credentials=Credentials((url,), ca_file=trusted))
+        async with rest.session() as session:
+            pki.renew(issuer=issuer)
+            pki.ca.write_bytes(issuer.cert)
+            await until(lambda: node.tls.contexts is not before)
+            with pytest.raises(aiohttp.ClientConnectorCertificateError):
+                await session.get(f"{url}/healthz")
+            trusted.write_bytes(issuer.cert)
+            async with session.get(f"{url}/healthz") as response:
+                assert response.status == 200
 
 
 @pytest.mark.slow
