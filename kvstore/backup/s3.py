@@ -46,6 +46,7 @@ PART_BYTES = 8 * MIB  # what an upload buffers; S3's 10,000 parts then allow 78 
 CONNECT_SECONDS = 10.0
 READ_SECONDS = 30.0  # of silence
 ATTEMPTS = 3  # per request
+CONFLICT_SECONDS = 0.2
 FIRST_PAGE_KEYS, PAGE_KEYS = 100, 1_000  # a short range does not pay for a whole page
 PROBE = ".conditional-writes"
 UPLOAD_ID = "upload"  # in an object's metadata
@@ -103,10 +104,12 @@ class S3Store:
                 for provider in _METADATA_PROVIDERS:
                     session.get_component("credential_provider").remove(provider)
             aws = boto3.Session(botocore_session=session, region_name=os.environ.get("AWS_REGION") or None)
-            client = aws.client("s3", endpoint_url=self._endpoint, config=config)
+            client: Any = aws.client("s3", endpoint_url=self._endpoint, config=config)
         except (BotoCoreError, ValueError) as error:
             raise StoreError(f"{self.url()}: {error}") from None
         client.meta.events.register("request-created.s3.PutObject", lambda **_: _check_lock.get()())
+        for operation in "PutObject", "CompleteMultipartUpload":
+            client.meta.events.register(f"needs-retry.s3.{operation}", _retry_conflict)
         return client
 
     def url(self, name: str = "") -> str:
@@ -249,6 +252,12 @@ class S3Store:
                 raise
             return _code(error)
         return ""
+
+
+def _retry_conflict(response: tuple[Any, Any] | None, attempts: int, **_: object) -> float | None:
+    """Seconds until the next attempt. A 409 only says that another request was in flight, not who has won."""
+    code = "" if response is None else response[1].get("Error", {}).get("Code")
+    return CONFLICT_SECONDS * attempts if code == "ConditionalRequestConflict" and attempts < ATTEMPTS else None
 
 
 def _aws_files() -> list[tuple[int, int, int] | None]:

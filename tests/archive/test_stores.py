@@ -418,6 +418,20 @@ def test_a_retry_after_a_lost_response_is_not_a_conflict(bucket, operation, data
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("operation", "data"), [("PutObject", b"1"), ("CompleteMultipartUpload", LARGE)], ids=len)
+def test_a_conflict_with_a_request_in_flight_is_retried(bucket, operation, data):
+    conflicts = [(409, "ConditionalRequestConflict")] * (2 * s3.ATTEMPTS - 1)
+    assert bucket.has_conditional_writes()
+    bucket.client.meta.events.register(
+        f"before-send.s3.{operation}", lambda request, **_: refusal(request, *conflicts.pop()) if conflicts else None
+    )
+    with pytest.raises(StoreError, match="ConditionalRequestConflict"):
+        create(bucket, "a", data)
+    create(bucket, "a", data)
+    assert get(bucket, "a") == data and not conflicts
+
+
+@pytest.mark.slow
 def test_a_range_costs_what_it_returns(bucket, monkeypatch):
     monkeypatch.setattr(s3, "FIRST_PAGE_KEYS", 2)
     monkeypatch.setattr(s3, "PAGE_KEYS", 3)
