@@ -115,7 +115,13 @@ class KeyspaceRestore:
             self._seen_floor = floor_of(keyspace, origin)
             self.floor = max(self.floor, floor_of(keyspace, origin, now_ms))
         self.unidentified = False  # it holds records of this source, but they may have come from another
+        self.rate_limit = 0  # of the keyspace, in operations per second; 0 = none
         self._lease_ttls_ms: dict[int, int] = {}  # by id
+
+    @property
+    def batch_records(self) -> int:
+        """The requests in flight cost about a second of a rate limit, so each can restore its leases in time."""
+        return min(RESTORE_RECORDS_MAX, max(1, self.rate_limit // PARALLEL)) if self.rate_limit else RESTORE_RECORDS_MAX
 
     async def send(
         self,
@@ -187,13 +193,13 @@ class KeyspaceRestore:
         """Each lease starts again with its full TTL."""
         grants = self._contents.leases()
         self._lease_ttls_ms = {one.id: min(one.ttl_ms, TTL_MS_MAX) for one in grants}
-        for first in range(0, len(grants), RESTORE_RECORDS_MAX):
-            await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
+        for first in range(0, len(grants), self.batch_records):
+            await self.send(b"", 0, [], [], grants[first : first + self.batch_records])
 
     async def write(self, advance: Advance) -> None:
         in_flight: set[asyncio.Task[Written]] = set()
         try:
-            for batch, lifetimes, size in _batches(self._contents.rows()):
+            for batch, lifetimes, size in _batches(self._contents.rows(), self.batch_records):
                 in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, lifetimes)))
                 advance(len(batch), size)
                 if len(in_flight) >= PARALLEL:
@@ -214,9 +220,11 @@ async def _first_done(tasks: set[asyncio.Task[Written]]) -> set[asyncio.Task[Wri
     return left
 
 
-def _batches(rows: Iterable[Row]) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
+def _batches(
+    rows: Iterable[Row], records_max: int = RESTORE_RECORDS_MAX
+) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
     """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
-    for block in blocks_of(rows, BATCH_BYTES, RESTORE_RECORDS_MAX):
+    for block in blocks_of(rows, BATCH_BYTES, records_max):
         batch = []
         for stored, raw, _, _ in block:
             record = decode_data(stored, raw)

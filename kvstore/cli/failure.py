@@ -95,7 +95,11 @@ def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> Comm
         return CommandFailed("TLS_ERROR", message, hint="Pass the cluster's CA with --ca-file")
     if name not in Code.__members__:
         return CommandFailed(name, message, exit_code=UNKNOWN if status >= 500 and not reading else FAILED)
-    definite = problem.get("definite")
+    definite, wait_ms = problem.get("definite"), problem.get("retry_after_ms")
     kind = error_type(Code[name], str(problem.get("reason")))
-    error = kind(message, definite=definite if isinstance(definite, bool) else None)
+    error = kind(
+        message,
+        definite=definite if isinstance(definite, bool) else None,
+        retry_after_ms=wait_ms if isinstance(wait_ms, int) and wait_ms >= 0 else None,
+    )
     return from_error(error, reading=reading)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -26,6 +25,7 @@ from kvstore.backup.frames import (
 from kvstore.base.errors import (
     Invalid,
     LeaseNotFound,
+    RateLimited,
     Timeout,
 )
 from kvstore.base.limits import (
@@ -123,15 +123,20 @@ def _plan_leases(records: Sequence[Item], leases: list[int] | None, grants: Sequ
 
 
 async def _restore_leases(service: DataService, keyspace: str, steps: Sequence[Mutation], timeout_ms: int) -> None:
-    """Raises KVError."""
+    """Waits out a rate limit: a repeated request would be charged for its records again. Raises KVError."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_ms / 1_000
 
     async def run(step: Mutation) -> None:
-        if (left_ms := int(1_000 * (deadline - loop.time()))) < 1:
-            raise Timeout("the leases were not all restored in time")
-        with suppress(LeaseNotFound):  # it has expired since; the key keeps the TTL that it was restored with
-            single(await service.execute(keyspace, [step], timeout_ms=left_ms))
+        while (left_ms := int(1_000 * (deadline - loop.time()))) >= 1:
+            try:
+                single(await service.execute(keyspace, [step], timeout_ms=left_ms))
+                return
+            except LeaseNotFound:  # it has expired since; the key keeps the TTL that it was restored with
+                return
+            except RateLimited as error:
+                await asyncio.sleep(min(error.retry_after_ms, left_ms) / 1_000)
+        raise Timeout("the leases were not all restored in time")
 
     for first in range(0, len(steps), AT_ONCE):
         for error in await asyncio.gather(*map(run, steps[first : first + AT_ONCE]), return_exceptions=True):

@@ -9,6 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.base.errors import KeyspaceSuspended
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 from kvstore.cli.rest import Rest
@@ -23,6 +24,13 @@ def check_keyspaces(manifest: Manifest, existing: Rows) -> None:
         raise CommandFailed("REFUSED", "the backup has TTLs or keyspace settings: the cluster must run 0.3.0 or later")
     for keyspace in manifest.keyspaces:
         row = existing.get(keyspace.name)
+        if row is not None and row.get("suspended"):
+            raise CommandFailed(
+                "FORBIDDEN",
+                f"keyspace {keyspace.name} is suspended",
+                hint=f"run kvctl keyspaces set {keyspace.name} --resume, or restore it --as a new name",
+                fields={"reason": KeyspaceSuspended.reason},
+            )
         if row is not None and keyspace.settings.kind == "etcd" and row.get("kind") != "etcd":
             raise CommandFailed(
                 "REFUSED",

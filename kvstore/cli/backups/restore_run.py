@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import aiohttp
 
 from kvstore.backup.restore import HEADROOM, KeyspaceRestore, NotEmpty, RestoreRefused, Written
+from kvstore.base.limits import SCAN_KEYS_MAX
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.backups.backup import counting
 from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
@@ -66,7 +68,7 @@ class RestSink:
         cursor: str | None = ""
         while cursor is not None:
             query = f"?limit={page_keys}" + (f"&cursor={quote(cursor, safe='')}" if cursor else "")
-            page = await self._rest.get(self._path + query)
+            page = await self._uploader.retry(partial(self._rest.get, self._path + query), final=("NOT_FOUND",))
             for row in page["items"]:
                 key, value = field_bytes(row, "key"), field_bytes(row, "value")
                 yield Item(key, value, row["mod_revision"], row["create_revision"], row["version"])
@@ -118,9 +120,10 @@ class RestoreRun:
         with Progress("restoring", total_bytes=manifest.size) as progress:
             advance = counting(progress)
             for part in self._parts:
+                part.rate_limit = self._known.get(part.name, {}).get("rate_limit") or 0
                 if self._source.at and part.unidentified:
                     async with replace(self._target, keyspace=part.name).client() as client:
-                        await reset_ttls(client, part.records())
+                        await reset_ttls(client, part.records(), min(part.batch_records, SCAN_KEYS_MAX))
                 await part.grant_leases()
                 await part.write(advance)
                 await part.raise_revisions(part.floor)

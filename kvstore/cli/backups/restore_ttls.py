@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
+from kvstore.cli.backups.overload import patiently
 from kvstore.operations import Item
 from kvstore.operations.snapshots import Lifetime
 
@@ -19,16 +21,16 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-async def reset_ttls(client: Client, wanted: Iterator[tuple[Item, Lifetime]]) -> None:
+async def reset_ttls(client: Client, wanted: Iterator[tuple[Item, Lifetime]], page_keys: int) -> None:
     """`wanted` is in key order. Raises KVError."""
     cursor: bytes | None = b""
     while cursor is not None:
-        page = await client.scan_page(start=cursor, ttls=True)
+        page = await patiently(lambda: client.scan_page(start=cursor, limit=page_keys, ttls=True))  # noqa: B023
         changes = []
         for found, left_ms in zip(page.items, page.ttls_ms, strict=True):
             item, (ttl_ms, lease) = next((pair for pair in wanted if pair[0].key >= found.key), (None, (0, 0)))
             same = item is not None and (item.key, item.mod_revision) == (found.key, found.mod_revision)
             if same and not lease and (ttl_ms or left_ms):
                 changes.append((found.key, ttl_ms / 1_000 or None))
-        await asyncio.gather(*(client.set_ttl(key, seconds) for key, seconds in changes))
+        await asyncio.gather(*(patiently(partial(client.set_ttl, key, seconds)) for key, seconds in changes))
         cursor = page.cursor

@@ -1,6 +1,8 @@
 """Posts to /v1/restore, for a restore and for an import from etcd.
 
 Invariant: every request is idempotent, so it is repeated even if its outcome is unknown.
+Invariant: a request is given up only after STUCK_SECONDS in which no other succeeded, beyond the longest wait that the
+           keyspace's rate limit asked for.
 """
 
 from __future__ import annotations
@@ -8,26 +10,30 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import Collection, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import aiohttp
 import msgspec
 
+from kvstore.base.errors import RateLimited
 from kvstore.base.versions import Feature
 from kvstore.cli.cluster_version import needs_upgrade
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, describe, read_answer
 from kvstore.cli.shard_routes import RouteIndex, parse_routes
 from kvstore.wire.progress import transfer_seconds_max
 
-STUCK_SECONDS = 60.0  # how long one request is tried
+STUCK_SECONDS = 60.0
 TIMEOUT_MS = 20_000
 ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
 ROUTES_SECONDS = 1.0
 UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
 FINAL = ("INVALID", "TOO_LARGE", "FORBIDDEN", "UNAUTHENTICATED", "BAD_RESPONSE")
+
+T = TypeVar("T")
 
 
 class Uploader:
@@ -45,6 +51,8 @@ class Uploader:
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
         self._slow = False  # a request has timed out, perhaps while it was still being uploaded
         self._turn = 0  # round-robin index into the user's endpoints
+        self._progress_at = 0.0  # when a request last succeeded
+        self._limited = False  # the user was told of the rate limit
 
     async def post(
         self,
@@ -61,19 +69,42 @@ class Uploader:
         nodes that do not know the request do. PUT and DELETE, which set and remove the restore's mark, have no fields.
         """
         body = msgspec.msgpack.encode(fields) if fields else b""
-        deadline = time.monotonic() + STUCK_SECONDS
-        pause = 0.05
+
+        async def attempt() -> dict[str, Any]:
+            return await self._send(await self._endpoint(key), body, method)
+
+        return await self.retry(attempt, final=final, needs=needs)
+
+    async def retry(
+        self, attempt: Callable[[], Awaitable[T]], *, final: Collection[str] = (), needs: Feature | None = None
+    ) -> T:
+        """Repeat an idempotent request to the keyspace, as `post` does."""
+        begun, pause, owed = time.monotonic(), 0.05, 0.0
         while True:
             try:
-                return await self._send(await self._endpoint(key), body, method)
+                answer = await attempt()
             except CommandFailed as failed:
-                self._routes_until = 0.0
+                if failed.fields.get("reason") == RateLimited.reason:
+                    owed = max(owed, failed.fields["retry_after_ms"] / 1_000)
+                    self._note_limit(failed)
+                else:
+                    self._routes_until = 0.0
                 if needs is not None and await needs_upgrade(self._rest, failed, needs):
                     raise CommandFailed("INVALID", failed.message) from None
-                if failed.code in FINAL or failed.code in final or time.monotonic() > deadline:
+                stuck = time.monotonic() > max(begun, self._progress_at) + STUCK_SECONDS + owed
+                if failed.code in FINAL or failed.code in final or stuck:
                     raise
-            await asyncio.sleep(pause)
+            else:
+                self._progress_at = time.monotonic()
+                return answer
+            await asyncio.sleep(pause)  # not the whole wait: an operator may raise the limit meanwhile
             pause = min(2 * pause, 1.0)
+
+    def _note_limit(self, failed: CommandFailed) -> None:
+        if not self._limited:
+            self._limited = True
+            raise_it = f"kvctl keyspaces set {self._keyspace} --rate-limit N"
+            note(f"keyspace {self._keyspace}: waiting, because {failed.message}; to go faster, run {raise_it}")
 
     async def _send(self, endpoint: str, body: bytes, method: str) -> dict[str, Any]:
         url = f"{endpoint}/v1/restore/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"

@@ -20,9 +20,10 @@ from kvstore.backup.store import Store
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
+from kvstore.cli.backups.overload import patiently
 from kvstore.cli.backups.restore_archive import parallel_for
 from kvstore.cli.backups.restore_cuts import warn_of_newer_data
-from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State, patiently
+from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 from kvstore.cli.threads import in_daemon_thread

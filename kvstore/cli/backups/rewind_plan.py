@@ -8,26 +8,24 @@ Invariant: values are compared, never revisions. A rewound key therefore counts 
 
 from __future__ import annotations
 
-import asyncio
 import re
-import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self
 
 import msgspec
 
 from kvstore.backup.scratch import Scratch
-from kvstore.base.errors import LeaseNotFound, Overloaded
+from kvstore.base.errors import LeaseNotFound
 from kvstore.base.limits import MIB
+from kvstore.cli.backups.overload import patiently
 from kvstore.cli.progress import Progress
 from kvstore.runs.keys import ROOT as WORKFLOWS
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-PATIENCE_SECONDS = 60.0  # how long to wait while the store refuses every request as overloaded
 EXPIRY_SLACK_SECONDS = 60.0  # expiry times are estimates; closer ones count as equal
 SAMPLES_MAX = 5  # per outcome
 LEASES_CACHED_MAX = 100_000
@@ -36,7 +34,6 @@ BLOCK_BYTES = 1 * MIB
 _QUEUE_KEY = re.compile(rb"/\{queue(?:-[0-9a-f]{2})?\}/")  # see kvstore/recipes
 _LOCK_KEY = re.compile(rb"/\{(?:lock|election)\}/")
 
-T = TypeVar("T")
 Outcome = Literal[
     "revive", "overwrite", "delete", "unchanged", "kept", "expired", "leased", "workflows", "queues", "locks"
 ]
@@ -204,15 +201,3 @@ async def present_states(client: Client, start: bytes, end: bytes) -> AsyncItera
             expires = clock + ttl_ms / 1_000 if ttl_ms and not lease else 0
             yield State(item.key, item.value, expires, lease, item.mod_revision)
         cursor = page.cursor
-
-
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call that was refused without effect. The client gives up once the delay exceeds its timeout."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while True:
-        try:
-            return await call()
-        except Overloaded as error:
-            if not error.definite or time.monotonic() > deadline:
-                raise
-            await asyncio.sleep(max(error.retry_after_ms, 10) / 1_000)

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.errors import Conflict, KVError, LeaseNotFound, TooLarge
 from kvstore.base.limits import TTL_MS_MAX
-from kvstore.cli.backups.rewind_plan import ACTIONS, BLOCK_ROWS, Plan, Write, patiently
+from kvstore.cli.backups.overload import patiently
+from kvstore.cli.backups.rewind_plan import ACTIONS, BLOCK_ROWS, Plan, Write
 from kvstore.cli.progress import Progress
 
 if TYPE_CHECKING:
