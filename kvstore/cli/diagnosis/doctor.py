@@ -8,7 +8,6 @@ Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a 
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -24,7 +23,7 @@ from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.cluster_status import incomplete_keyspaces
-from kvstore.cli.diagnosis import doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
+from kvstore.cli.diagnosis import doctor_backups, doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather, shards_text
 from kvstore.cli.diagnosis.observed import NodeSeen, Observed, ShardSeen, Trouble
@@ -85,7 +84,8 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _clocks,
         _slow,
         _overload,
-        _archives,
+        doctor_backups.archives,
+        doctor_backups.unfinished_restores,
         doctor_refusals.certificates,
         doctor_refusals.credentials,
         doctor_refusals.keyspace_limits,
@@ -464,53 +464,6 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 "kvctl top  # cost and shed work by keyspace",
                 f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
-            ],
-        )
-
-
-def _archives(evidence: Evidence) -> Iterator[Finding]:
-    for archive in evidence.archives:
-        url = shlex.quote(archive["location"])
-        if (seconds := archive.get("replaced_seconds")) is not None:
-            yield Finding(
-                check="archive_replaced",
-                level=WARNING,
-                what=f"the follower of {archive['location']} began another archive there {duration_text(seconds)} ago",
-                why="the earlier cuts are not in it: the location was empty, a restored copy had taken it over, or the "
-                "cluster's clock was set back",
-                next=[
-                    "if the archive's volume is not mounted, stop the follower, mount it, and start the follower",
-                    f"kvctl archive list {url}",
-                    f"if the new archive is intended: kvctl archive forget {url}",
-                ],
-            )
-        if error := archive.get("prune_error"):
-            yield Finding(
-                check="archive_not_pruned",
-                level=WARNING,
-                what=f"the archive at {archive['location']} is not being pruned: {error}",
-                why="it grows until its storage is full, and then stores no more cuts",
-                next=[
-                    f"kvctl archive prune {url} --dry-run",
-                    "check that the follower may write and delete there",
-                ],
-            )
-        behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
-        if not behind:
-            continue
-        name, age = behind[0]["name"], duration_text(behind[0]["age_seconds"])
-        what = f"the newest cut of {name} is {age} old" if behind[0]["has_cut"] else f"{name} has had no cut for {age}"
-        others = f", and for {counted(len(behind) - 1, 'other keyspace')}" if len(behind) > 1 else ""
-        yield Finding(
-            check="archive_behind",
-            level=WARNING,
-            what=f"the archive at {archive['location']} is behind: {what}",
-            why=f"newer writes cannot be restored from it, for this keyspace{others}",
-            next=[
-                f"the cluster was restored from it, and has no follower yet: kvctl archive follow {url}"
-                if archive.get("restored")
-                else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
-                f"if it was stopped on purpose: kvctl archive forget {url}",
             ],
         )
 

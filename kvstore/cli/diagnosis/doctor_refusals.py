@@ -86,17 +86,6 @@ def keyspace_limits(evidence: Evidence) -> Iterator[Finding]:
                 why="all its writes are refused" if corrupt else "writes that add data are refused",
                 next=[*(["kvctl check"] if corrupt else []), f"kvctl keyspaces set {name} --disarm"],
             )
-        if row.get("restoring"):
-            yield Finding(
-                check="restore_unfinished",
-                level=WARNING,
-                what=f"a restore into keyspace {name} has not finished",
-                why="the keyspace may hold only part of its keys, and so may its backups",
-                next=[
-                    "unless it is still running, repeat the kvctl restore command",
-                    f"to keep the keyspace as it is: kvctl keyspaces end-restore {name}",
-                ],
-            )
         if row.get("suspended"):
             yield Finding(
                 check="suspended",

@@ -1,0 +1,72 @@
+"""The checks of `kvctl doctor` for archives and restores."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from kvstore.cli.diagnosis.evidence import WARNING, Evidence, Finding
+from kvstore.cli.render import counted, duration_text
+
+
+def archives(evidence: Evidence) -> Iterator[Finding]:
+    for archive in evidence.archives:
+        url = shlex.quote(archive["location"])
+        if (seconds := archive.get("replaced_seconds")) is not None:
+            yield Finding(
+                check="archive_replaced",
+                level=WARNING,
+                what=f"the follower of {archive['location']} began another archive there {duration_text(seconds)} ago",
+                why="the earlier cuts are not in it: the location was empty, a restored copy had taken it over, or the "
+                "cluster's clock was set back",
+                next=[
+                    "if the archive's volume is not mounted, stop the follower, mount it, and start the follower",
+                    f"kvctl archive list {url}",
+                    f"if the new archive is intended: kvctl archive forget {url}",
+                ],
+            )
+        if error := archive.get("prune_error"):
+            yield Finding(
+                check="archive_not_pruned",
+                level=WARNING,
+                what=f"the archive at {archive['location']} is not being pruned: {error}",
+                why="it grows until its storage is full, and then stores no more cuts",
+                next=[
+                    f"kvctl archive prune {url} --dry-run",
+                    "check that the follower may write and delete there",
+                ],
+            )
+        behind = [one for one in archive["keyspaces"] if one["age_seconds"] > archive["age_limit_seconds"]]
+        if not behind:
+            continue
+        name, age = behind[0]["name"], duration_text(behind[0]["age_seconds"])
+        what = f"the newest cut of {name} is {age} old" if behind[0]["has_cut"] else f"{name} has had no cut for {age}"
+        others = f", and for {counted(len(behind) - 1, 'other keyspace')}" if len(behind) > 1 else ""
+        yield Finding(
+            check="archive_behind",
+            level=WARNING,
+            what=f"the archive at {archive['location']} is behind: {what}",
+            why=f"newer writes cannot be restored from it, for this keyspace{others}",
+            next=[
+                f"the cluster was restored from it, and has no follower yet: kvctl archive follow {url}"
+                if archive.get("restored")
+                else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
+                f"if it was stopped on purpose: kvctl archive forget {url}",
+            ],
+        )
+
+
+def unfinished_restores(evidence: Evidence) -> Iterator[Finding]:
+    for row in evidence.keyspaces:
+        name = row["name"]
+        if row.get("restoring"):
+            yield Finding(
+                check="restore_unfinished",
+                level=WARNING,
+                what=f"a restore into keyspace {name} has not finished",
+                why="the keyspace may hold only part of its keys, and so may its backups",
+                next=[
+                    "unless it is still running, repeat the kvctl restore command",
+                    f"to keep the keyspace as it is: kvctl keyspaces end-restore {name}",
+                ],
+            )
