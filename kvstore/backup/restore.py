@@ -6,6 +6,7 @@ restore. An interrupted one has raised revisions and holds only unchanged record
 
 Invariant: records are sent only after every shard is within HEADROOM of the floor.
 Invariant: requests are idempotent: a record never replaces a newer one.
+Invariant: nothing locks the keyspace, so only reading it back shows that it holds the source.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import time
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -55,6 +56,10 @@ class NotEmpty(RestoreRefused):
 class Written(NamedTuple):
     revision: int  # of the shard
     end: bytes  # of its range; empty for the last shard
+
+
+Difference = Literal["missing", "foreign", "written"]
+"""A key is missing though it cannot have expired, has a record of another source, or was written by a client."""
 
 
 class Sink(Protocol):
@@ -161,18 +166,37 @@ class KeyspaceRestore:
         raise NotEmpty(f"keyspace {self.name} is not empty")
 
     async def _holds_only_backup(self) -> bool:
-        """Both sides are in key order, so one pass over each is enough."""
-        backup = self.records()
+        async with aclosing(self.differences(missing=False)) as differences:
+            return await anext(differences, None) is None
+
+    async def differences(self, *, missing: bool = True) -> AsyncGenerator[tuple[Difference, bytes], None]:
+        """Compare the keyspace with the source. Both are in key order, so one pass over each is enough."""
+        source, end = self.records(), (None, (0, 0))
+        item, lifetime = next(source, end)
         async with aclosing(self._sink.stored(SCAN_KEYS_MAX)) as stored:
             async for found in stored:
-                item, (_, lease) = next((pair for pair in backup if pair[0].key >= found.key), (None, (0, 0)))
-                # Attaching a lease was a write. A record with an older revision is from another backup.
-                attached = lease and found.mod_revision > self._lowest_floor - HEADROOM
-                if item is not None and attached and found.version == item.version + 1:
-                    item = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=found.version)
-                if found != item:
-                    return False
-        return True
+                while item is not None and item.key < found.key:
+                    if missing and not any(lifetime):
+                        yield "missing", item.key
+                    item, lifetime = next(source, end)
+                if found != item and (kind := self._judge(found, item, leased=bool(lifetime[1]))):
+                    yield kind, found.key
+                if item is not None and item.key == found.key:
+                    item, lifetime = next(source, end)
+        while missing and item is not None:
+            if not any(lifetime):
+                yield "missing", item.key
+            item, lifetime = next(source, end)
+
+    def _judge(self, found: Item, item: Item | None, *, leased: bool) -> Difference | None:
+        """Of a stored record that is not the source's. Writes since a restore began have revisions near its floor."""
+        if found.mod_revision <= self._lowest_floor - HEADROOM:
+            return "foreign"
+        if item is not None and leased:
+            attached = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=item.version + 1)
+            if found == attached:  # attaching the lease was a write
+                return None
+        return "written" if found.mod_revision < self.floor + HEADROOM else "foreign"
 
     async def raise_revisions(self, revision: int) -> set[int]:
         """Raise every shard to at least `revision`, and return their revisions. Later splits inherit them."""

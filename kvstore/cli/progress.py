@@ -56,6 +56,10 @@ class Progress:
         completed = self._keys if self._by_keys else max(position, self._bar.tasks[0].completed)
         self._bar.update(self._task, completed=completed, keys=self._keys, rate=rate)
 
+    def relabel(self, what: str) -> None:
+        if self._bar is not None and self._task is not None:
+            self._bar.update(self._task, description=what)
+
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

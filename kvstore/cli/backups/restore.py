@@ -70,9 +70,9 @@ async def restore(
 ) -> None:
     """Restore a backup or an archive into empty or new keyspaces.
 
-    PATH is a directory, a .tar file or s3://BUCKET/PREFIX, and is verified first. The cluster can have any number of
-    nodes. Rerun the command to resume an interrupted restore; for an archive, with the --at that it printed. Do not
-    write to these keyspaces until it finishes; others are unaffected.
+    PATH is a directory, a .tar file or s3://BUCKET/PREFIX. It is verified first, and each keyspace is compared with it
+    afterwards. The cluster can have any number of nodes. Rerun the command to resume an interrupted restore; for an
+    archive, with the --at that it printed. Do not write to these keyspaces until it finishes; others are unaffected.
     """
     if with_settings and (only or new_name):
         raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
@@ -98,7 +98,8 @@ async def restore(
                 skipped = await run.write(with_settings=with_settings)
             if not only and new_name is None:
                 await _record_ancestors(rest, source, path)
-    _print_summary(target, path, source, run.floors, skipped, time.monotonic() - begun)
+    run.read_back.conclude()
+    _print_summary(target, path, source, run, skipped, time.monotonic() - begun)
     if source.incomplete:
         raise source.incomplete
 
@@ -150,7 +151,7 @@ def _resumable(source: Source, *, quiet: bool) -> Iterator[None]:
 
 
 def _print_summary(
-    target: Target, path: str, source: Source, floors: dict[str, int], skipped: dict[str, list[str]], seconds: float
+    target: Target, path: str, source: Source, run: RestoreRun, skipped: dict[str, list[str]], seconds: float
 ) -> None:
     manifest = source.manifest
     if target.json:
@@ -161,7 +162,8 @@ def _print_summary(
                 "records": manifest.records,
                 "expiring": manifest.expiring,
                 "bytes": manifest.size,
-                "revisions": floors,
+                "revisions": run.floors,
+                "written_meanwhile": run.read_back.written,
                 **skipped,
                 **policy_counts(manifest),
                 "seconds": round(seconds, 3),
@@ -172,5 +174,5 @@ def _print_summary(
     for name, cut in source.cuts.items():
         click.echo(f"keyspace {name}: the cut of {cut['time']}")
     note_policy(manifest)
-    for name, floor in floors.items():
+    for name, floor in run.floors.items():
         note(f"keyspace {name}: the revisions of new writes begin above {floor:,}")

@@ -2,7 +2,7 @@
 
 Invariant: a keyspace that holds other data is refused before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
-Invariant: a keyspace is marked in the cluster from before its first record until after its last.
+Invariant: a keyspace is marked in the cluster from before its first record until it has been read back intact.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from kvstore.backup.restore import HEADROOM, KeyspaceRestore, NotEmpty, RestoreR
 from kvstore.base.limits import SCAN_KEYS_MAX
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.backups.backup import counting
+from kvstore.cli.backups.restore_check import ReadBack
 from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
 from kvstore.cli.backups.restore_scope import check_policy, restore_policy, restore_settings
 from kvstore.cli.backups.restore_source import Source
@@ -39,6 +40,7 @@ class RestSink:
     """A `backup.restore.Sink`. Raises CommandFailed."""
 
     def __init__(self, rest: Rest, session: aiohttp.ClientSession, keyspace: str) -> None:
+        self.keyspace = keyspace
         self._rest = rest
         self._path = f"/v1/kv/{quote(keyspace, safe='')}"
         self._uploader = Uploader(rest, session, keyspace)
@@ -88,6 +90,7 @@ class RestoreRun:
         except RestoreRefused as error:
             raise CommandFailed("REFUSED", str(error)) from None
         self._known: dict[str, Any] = {}  # the existing keyspaces, by name
+        self.read_back = ReadBack()
 
     @property
     def floors(self) -> dict[str, int]:
@@ -120,6 +123,7 @@ class RestoreRun:
         with Progress("restoring", total_bytes=manifest.size) as progress:
             advance = counting(progress)
             for part in self._parts:
+                progress.relabel("restoring")
                 part.rate_limit = self._known.get(part.name, {}).get("rate_limit") or 0
                 if self._source.at and part.unidentified:
                     async with replace(self._target, keyspace=part.name).client() as client:
@@ -127,8 +131,10 @@ class RestoreRun:
                 await part.grant_leases()
                 await part.write(advance)
                 await part.raise_revisions(part.floor)
-        for sink in marked:
-            await sink.mark(restoring=False)
+                progress.relabel("reading back")
+                await self.read_back.check(part)
+        for sink in marked:  # a concurrent restore may have removed the mark
+            await sink.mark(restoring=self.read_back.has_failed(sink.keyspace))
         return {
             "settings_skipped": await restore_settings(self._rest, manifest) if with_settings else [],
             "credentials_skipped": await restore_policy(self._rest, manifest.policy),

@@ -1,0 +1,62 @@
+"""Reports how the keyspaces of a restore differ from its source after they were written."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import aclosing
+
+from kvstore.backup.restore import Difference, KeyspaceRestore
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import counted, note, visible
+
+KEY_CHARS_MAX = 80
+NAMED_MAX = 5  # keyspaces in one message
+_FAULTS: dict[Difference, str] = {"missing": "lacks {}", "foreign": "has {} of another backup"}
+
+
+class ReadBack:
+    def __init__(self) -> None:
+        self.written: dict[str, int] = {}  # by keyspace: the keys that clients wrote during the restore
+        self._counts: dict[str, dict[Difference, int]] = {}  # by keyspace: its faults
+        self._problems: list[str] = []
+
+    async def check(self, part: KeyspaceRestore) -> None:
+        """Raises the errors of the restore's sink and source."""
+        counts: Counter[Difference] = Counter()
+        first: dict[Difference, bytes] = {}
+        async with aclosing(part.differences()) as differences:
+            async for kind, key in differences:
+                counts[kind] += 1
+                first.setdefault(kind, key)
+
+        def keys(kind: Difference) -> str:
+            return counted(counts[kind], "key")
+
+        def example(kind: Difference) -> str:
+            return f"(the first is '{visible(first[kind].decode(errors='backslashreplace')[:KEY_CHARS_MAX])}')"
+
+        if faults := [kind for kind in _FAULTS if counts[kind]]:
+            self._counts[part.name] = {kind: counts[kind] for kind in faults}
+            said = " and ".join(f"{_FAULTS[kind].format(keys(kind))} {example(kind)}" for kind in faults)
+            self._problems.append(f"keyspace {part.name} {said}")
+        if counts["written"]:
+            self.written[part.name] = counts["written"]
+            note(
+                f"warning: keyspace {part.name} differs from the backup in {keys('written')} that clients wrote "
+                f"during the restore {example('written')}"
+            )
+
+    def has_failed(self, keyspace: str) -> bool:
+        return keyspace in self._counts
+
+    def conclude(self) -> None:
+        """Raise CommandFailed unless each keyspace held its source, apart from clients' writes and expired keys."""
+        if self._problems:
+            more = len(self._problems) - NAMED_MAX
+            raise CommandFailed(
+                "INCOMPLETE",
+                "; ".join(self._problems[:NAMED_MAX]) + (f"; and {more} more" if more > 0 else ""),
+                hint="a client or another restore changed it meanwhile; stop that, delete the keyspace, and restore it "
+                "again with --only, or accept it with kvctl keyspaces end-restore",
+                fields={"differences": self._counts},
+            )
