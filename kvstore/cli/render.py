@@ -10,6 +10,7 @@ import re
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -42,7 +43,8 @@ def to_json(value: Any, *, pretty: bool = False) -> bytes:
 
 def note(text: str) -> None:
     """Print a message that is not part of the result to stderr."""
-    click.echo(text, err=True)
+    with suppress(OSError):  # a lost terminal or a full log must not stop the work
+        click.echo(text, err=True)
 
 
 def error_console() -> Console:

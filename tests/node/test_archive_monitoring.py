@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+from unittest.mock import AsyncMock, Mock
 
+import click
 import pytest
 
 from kvstore.archive.follower import Standing
@@ -171,6 +173,17 @@ async def test_a_follower_reports_and_doctor_names_the_archive_until_it_is_forgo
         assert await findings() == []
     actions = [json.loads(line).get("action") for line in audit.read_text().splitlines()]
     assert [one for one in actions if "archives" in str(one)] == ["DELETE /v1/archives"]
+
+
+async def test_reports_continue_after_a_warning_that_cannot_be_printed(monkeypatch):
+    for name in "FIRST_REPORT_SECONDS", "REPORT_SECONDS":
+        monkeypatch.setattr(archive_reports, name, 0)
+    echo = Mock(side_effect=BrokenPipeError)
+    monkeypatch.setattr(click, "echo", echo)
+    rest = Mock(change=AsyncMock(side_effect=[CommandFailed("UNREACHABLE", "no node answers"), {}, EOFError]))
+    with pytest.raises(EOFError):  # the third report
+        await report_ages(rest, "/a", 30, lambda: {1: 0.0})
+    assert echo.call_count == 1
 
 
 async def test_doctor_reports_a_failed_prune_until_one_succeeds(monkeypatch):
