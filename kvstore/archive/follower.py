@@ -541,12 +541,15 @@ class Follower:
         def write() -> None:
             self._claim.require_present()
             put(store, cuts.idle_name(record), cuts.encode(record))
+
+        def delete_older() -> None:
             for name in store.list("idle/", end=cuts.idle_name(record)):
                 if cuts.IDLE.fullmatch(name):
                     store.delete(name)
 
         await self._blocking(write)
         self._recorded = unchanged
+        await self._try("deleting old idle records", partial(self._blocking, delete_older))  # no cut depends on it
 
     # -- the cluster's series
 

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import zlib
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +13,7 @@ from kvstore.archive.histories import histories_in
 from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, Superseded
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.scratch import ScratchFailed
-from kvstore.backup.store import DiskFull
+from kvstore.backup.store import DiskFull, StoreError
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
 from tests.archive.model_cluster import World, failing, in_virtual_time, running
@@ -183,6 +184,16 @@ async def test_a_dry_run_counts_what_pruning_deletes_and_a_failure_is_reported(w
     await follower.maintain()
     assert (planned.cuts, planned.files) == (1, len(files.keys() - world.store.files.keys()))
     assert (planned.kept_from, follower.standing().prune_error) == ({"shop": world.archive.spans()[0].from_ms}, "")
+
+
+@in_virtual_time
+async def test_a_last_cut_needs_no_deletion(world, monkeypatch, caplog):
+    follower = await world.started()
+    await world.cut(follower, a="2")
+    await asyncio.sleep(5)
+    monkeypatch.setattr(world.store, "delete", Mock(side_effect=StoreError("access denied")))
+    await follower.catch_up()
+    assert "access denied" in caplog.text and world.archive.spans()[-1].to_ms >= follower.caught_up_ms
 
 
 @in_virtual_time
