@@ -153,7 +153,8 @@ async def test_a_hanging_address_delays_only_the_first_call() -> None:
 async def test_nodes_that_cannot_forward() -> None:
     cluster = Cluster()
     leader, follower = cluster.nodes["n1"].address, cluster.nodes["n2"].address
-    async with Client(ENTRY, connector=Balancer([follower], network=MemoryConnector(cluster))) as kv:
+    # Without latency, no retry is in flight at the deadline. If one is, the outcome is rightly unknown.
+    async with Client(ENTRY, connector=Balancer([follower], network=MemoryConnector(cluster, latency=0))) as kv:
         with pytest.raises(Unavailable, match=r"does not resolve; n2 needs version 0\.3"):
             await kv.put("a", "1")
     async with Client(ENTRY, connector=Balancer([follower, leader], network=MemoryConnector(cluster))) as kv:
