@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -66,6 +66,28 @@ def contents(name="default"):
 
 def listed(ctl, name="default"):
     return [one for one in ctl.json("archive", "list", "arc")["keyspaces"] if one["name"] == name]
+
+
+def test_a_log_that_nobody_reads_stops_no_cut(follow):
+    os.mkfifo("follower.log")
+    pipe = os.open("follower.log", os.O_RDWR | os.O_NONBLOCK)
+    try:
+        with suppress(BlockingIOError):
+            while True:
+                os.write(pipe, b"." * 4_096)
+        with ThreadedCluster(1) as cluster:
+            kv, follower = cluster.sync_client(timeout=30), follow(cluster.endpoints[0])
+            kv.put("a", "1")
+            eventually(lambda: contents() == {"a": ("1", False)})
+            while len(os.read(pipe, 1 << 20)) == 1 << 20:
+                pass
+            kv.put("b", "1")
+            follower.terminate()
+            assert follower.wait(SECONDS_MAX) == 0 and "b" in contents()
+        assert b"dropped, because the log was not read" in os.read(pipe, 1 << 20)
+    finally:
+        os.close(pipe)
+        os.unlink("follower.log")
 
 
 def test_following_through_changes_kills_and_a_restore(follow):

@@ -4,7 +4,6 @@ import asyncio
 import json
 from unittest.mock import AsyncMock, Mock
 
-import click
 import pytest
 
 from kvstore.archive.follower import Standing
@@ -12,6 +11,7 @@ from kvstore.base.errors import Conflict, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import ClusterVersion
 from kvstore.cli.backups import archive_reports
+from kvstore.cli.backups.archive_log import log_lines
 from kvstore.cli.backups.archive_reports import location_of, report_ages
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import gather
@@ -178,12 +178,12 @@ async def test_a_follower_reports_and_doctor_names_the_archive_until_it_is_forgo
 async def test_reports_continue_after_a_warning_that_cannot_be_printed(monkeypatch):
     for name in "FIRST_REPORT_SECONDS", "REPORT_SECONDS":
         monkeypatch.setattr(archive_reports, name, 0)
-    echo = Mock(side_effect=BrokenPipeError)
-    monkeypatch.setattr(click, "echo", echo)
+    write = Mock(side_effect=BrokenPipeError)
+    monkeypatch.setattr("sys.stderr", Mock(write=write))
     rest = Mock(change=AsyncMock(side_effect=[CommandFailed("UNREACHABLE", "no node answers"), {}, EOFError]))
-    with pytest.raises(EOFError):  # the third report
+    with log_lines(), pytest.raises(EOFError):  # the third report
         await report_ages(rest, "/a", 30, lambda: {1: 0.0})
-    assert echo.call_count == 1
+    assert write.call_count == 1
 
 
 async def test_doctor_reports_a_failed_prune_until_one_succeeds(monkeypatch):

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import random
 import signal
-import sys
 import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
@@ -26,6 +25,7 @@ from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.archive_cluster import RestCluster
+from kvstore.cli.backups.archive_log import log_lines, logger
 from kvstore.cli.backups.archive_prune import Retention, parse_retention
 from kvstore.cli.backups.archive_reports import register, report_ages
 from kvstore.cli.backups.backup import RATE_MIB, note_restoring
@@ -51,8 +51,6 @@ _REFUSAL_HINTS = {
     NotContinued: "if this cluster replaces that one, start kvctl archive follow first; a copy for testing needs its "
     "own location",
 }
-
-logger = logging.getLogger("kvstore.archive")
 
 
 def _interval(text: str) -> float:
@@ -116,7 +114,7 @@ async def follow(
     with suppress(NotImplementedError, RuntimeError, ValueError):  # Windows, or not the main thread
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    with _log_lines():
+    with log_lines():
         if ambiguity:
             logger.warning("nothing will be pruned: %s", ambiguity)
         async with _follower(target, url, options, storage, monitored=True) as (follower, rest):
@@ -180,7 +178,7 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
     A follower may be running, and keeps running. The files of each keyspace's newest chain are read back, and a chain
     that is damaged is replaced by a base. The archive's keyspaces and retention stay as they are.
     """
-    with _log_lines(logging.WARNING):
+    with log_lines(logging.WARNING):
         options = Options(bytes_per_second=rate * MIB)
         async with _follower(target, url, options, storage, monitored=False) as (follower, _):
             heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
@@ -259,24 +257,3 @@ class _BaseProgress:
             if not self._users:
                 self._bar = None
                 self._stack.close()
-
-
-class _LogLines(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
-        text = visible(record.getMessage())
-        with suppress(OSError):  # a lost terminal or a full log must not stop the archive
-            # Unlike click.echo, print goes through a progress bar, which then moves below the line.
-            print(f"{format_ms(int(record.created * 1_000))} {level}{text}", file=sys.stderr, flush=True)
-
-
-@contextmanager
-def _log_lines(lowest: int = logging.INFO) -> Iterator[None]:
-    handler, level = _LogLines(), logger.level
-    logger.addHandler(handler)
-    logger.setLevel(lowest)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(level)

@@ -16,9 +16,10 @@ from urllib.parse import quote
 import click
 
 from kvstore.archive.follower import Standing
+from kvstore.cli.backups.archive_log import logger
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, print_json, visible
+from kvstore.cli.render import print_json
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.meta.archives import LOCATION_CHARS_MAX, PROBLEM_CHARS_MAX, SECONDS_MAX
@@ -71,7 +72,7 @@ async def report_ages(
             await rest.change("POST", "/v1/archives", _report(url, interval, found, standing()))
         except CommandFailed as failed:
             if failed.code != last_failure:
-                note(f"warning: the cluster cannot monitor this archive: {visible(failed.message)}")
+                logger.warning("the cluster cannot monitor this archive: %s", failed.message)
             pause, last_failure = DENIED_SECONDS if failed.code == "FORBIDDEN" else REPORT_SECONDS, failed.code
         else:
             pause, last_failure = REPORT_SECONDS, ""
