@@ -44,6 +44,7 @@ class Report:
     unlisted: int = 0  # pieces
     wrong_key: list[str] = field(default_factory=list)  # the problems that another key would solve
     damage: list[str] = field(default_factory=list)  # the others
+    ignores_strays: bool = False  # files that are not part of an archive are no problem
 
 
 def verify(archive: Archive, *, advance: Advance = no_progress, parallel: int = 1) -> Report:
@@ -154,7 +155,7 @@ class Verification:
                     with self._checking(name):
                         if self._contents(name, 0):
                             raise BackupDamaged(f"{name} is not empty")
-            else:
+            elif not self._report.ignores_strays:
                 self._complain(f"{name!r} is not part of an archive")
         if (reached := self._last.pop(CLUSTER, 0)) > self._archive.series(CLUSTER).last:
             self._complain(f"{cuts.cut_name(CLUSTER, reached)} is missing")

@@ -107,6 +107,9 @@ class Keys:
         """The same keys, of which the given one encrypts."""
         return Keys(sorted(self._keys, key=lambda key: Keys([key]).ids[0] != key_id))
 
+    def only_first(self) -> Keys:
+        return Keys(self._keys[:1])
+
     def wrap(self, file_key: bytes) -> bytes:
         """The header of a file."""
         first = self.ids[0]

@@ -1,5 +1,6 @@
 """An encrypted archive through kvctl, from the first cut to a restore after a change of keys."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -118,21 +119,44 @@ def test_a_file_that_needs_another_key_does_not_hide_damage():
     assert all(part in error for part in ("DAMAGED", lost, "1 file needed another key")), error
 
 
+def test_rekey_fails_while_any_file_is_away(monkeypatch):
+    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    ctl = Kvctl("127.0.0.1:1")
+    for away in ("pieces", "cuts", "pieces/*", "pieces/*/*", "cuts/*/*"):
+        shutil.rmtree("archive", ignore_errors=True)
+        build(EncryptedStore(open_store("archive"), Keys([OLD])))
+        path = min(Path("archive").glob(away))
+        path.rename("away")
+        ctl("archive", "rekey", "archive", *key("both"), exit_code=(3 if away == "cuts" else 1))
+        Path("away").rename(path)
+        ctl("archive", "rekey", "archive", *key("both"))
+        ctl("archive", "verify", "archive", *key("new"))
+
+
+def test_rekey_leaves_a_nested_archive_alone_and_says_so(monkeypatch):
+    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)
+    ctl = Kvctl("127.0.0.1:1")
+    for url in ("archive", "archive/staging"):
+        build(EncryptedStore(open_store(url), Keys([OLD])))
+    assert "no part of the archive; the first is staging/" in ctl("archive", "rekey", "archive", *key("both")).stderr
+    ctl("archive", "verify", "archive/staging", *key("old"))
+
+
 def test_rekey_fails_while_any_file_needs_another_key(monkeypatch):
     ctl, backend, convert = Kvctl("127.0.0.1:1"), open_store("archive"), archive_rekey.rekey_file
     assert "no archive" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
     put(backend, "Thumbs.db", b"not encrypted")
     assert "NOT_ENCRYPTED" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
     put(EncryptedStore(backend, Keys([NEW])), f"pruned/cluster/{2:012}", b"")
-    put(EncryptedStore(backend, Keys([b"x" * 32])), "a", b"1")
+    put(EncryptedStore(backend, Keys([b"x" * 32])), third := f"pruned/cluster/{1:012}", b"1")
     put(EncryptedStore(backend, Keys([OLD])), "b", b"2")
-    assert "WRONG_KEY: 1 file of 4" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)
+    assert "WRONG_KEY: 1 file of 4" in ctl("archive", "rekey", "archive", *key("both"), exit_code=1).stderr
     assert list(EncryptedStore(backend, Keys([NEW])).read("b")) == [b"2"]
 
     def beside_an_old_follower(*arguments):
         put(EncryptedStore(backend, Keys([OLD])), "c", b"3")
         return convert(*arguments)
 
-    backend.delete("a")
+    backend.delete(third)
     monkeypatch.setattr(archive_rekey, "rekey_file", beside_an_old_follower)
     assert "restart the follower" in ctl.error("archive", "rekey", "archive", *key("both"), exit_code=1)

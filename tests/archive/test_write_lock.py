@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.archive.catalog import Archive
+from kvstore.archive.verify import verify
 from kvstore.backup.encryption import Keys
 from kvstore.backup.location import open_store
 from kvstore.backup.store import AlreadyExists, EncryptedStore, StoreError, put
@@ -21,6 +23,7 @@ from kvstore.testing.local_cluster import ThreadedCluster
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
+from tests.archive.test_verify import build
 from tests.cli.conftest import Kvctl
 
 pytestmark = pytest.mark.slow
@@ -139,11 +142,11 @@ def test_a_commit_fails_once_its_lock_is_lost(endpoint, url, monkeypatch, after,
 def test_rekey_takes_the_lock(endpoint, url, monkeypatch, tmp_path):
     old, new = b"o" * 32, b"n" * 32
     (tmp_path / "keys").write_text(f"{new.hex()}\n{old.hex()}")
-    for name in ("1.json", "piece"):
-        put(EncryptedStore(open_store(url), Keys([old])), name, b"1")
+    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    build(EncryptedStore(open_store(url), Keys([old])))
     imitate(monkeypatch, (501, "NotImplemented"))
-    assert Kvctl(endpoint).json("archive", "rekey", url, "--encryption-key-file", f"{tmp_path}/keys")["changed"] == 2
-    assert list(EncryptedStore(open_store(url), Keys([new])).read("1.json")) == [b"1"]
+    assert Kvctl(endpoint).json("archive", "rekey", url, "--encryption-key-file", f"{tmp_path}/keys")["changed"] > 0
+    assert verify(Archive(EncryptedStore(open_store(url), Keys([new])))).problems == []
 
 
 def test_a_tenant_follows_cuts_and_restores_under_the_lock(url, monkeypatch, tmp_path):

@@ -1,4 +1,8 @@
-"""`kvctl archive rekey`."""
+"""`kvctl archive rekey`.
+
+Invariant: the old keys are called unnecessary only after the whole archive was read without them. A listing alone would
+           miss the files of a disk that is not mounted.
+"""
 
 from __future__ import annotations
 
@@ -7,16 +11,20 @@ import time
 
 import click
 
-from kvstore.archive.histories import is_of_a_history
+from kvstore.archive.histories import FIRST, histories_in, is_of_a_history
 from kvstore.archive.rekey import has_outdated_follower, rekey_file
-from kvstore.backup.encryption import KeyMismatch, Keys, NotEncrypted
+from kvstore.archive.verify import Report
+from kvstore.backup.encryption import KeyMismatch, Keys
+from kvstore.backup.files import holds_backup
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import Backend
+from kvstore.backup.store import Backend, EncryptedStore, Store
+from kvstore.cli.backups.archive_verify import verify_histories
+from kvstore.cli.backups.backup import checked
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
-from kvstore.cli.render import counted, print_json
+from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -28,8 +36,8 @@ from kvstore.cli.threads import in_daemon_thread
 async def rekey(target: Target, url: str, storage: Storage) -> None:
     """Encrypt every file of the archive at URL with the first key of --encryption-key-file.
 
-    Restart the follower with that key file first. Afterwards the archive needs no other key. Safe to interrupt and
-    rerun. No cluster is needed, unless the bucket has no conditional writes.
+    Restart the follower with that key file first. The command succeeds once it has verified the archive with that key
+    alone. Safe to interrupt and rerun. No cluster is needed, unless the bucket has no conditional writes.
     """
     keys = storage.keys
     if keys is None:
@@ -37,10 +45,20 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
     backend = storage.backend(url)
     async with writing(target, backend, url):
         files, changed = await _convert_all(backend, url, keys)
+    if problems := _problems_of(url, EncryptedStore(backend, keys.only_first())):
+        message = f"the files at {url} are converted, but fail verification: {problems[0]}"
+        hint = "keep the old keys, which missing files may need; run the command again once those are back"
+        raise CommandFailed("DAMAGED", message, hint=hint, fields={"problems": problems})
     if target.json:
         print_json({"url": url, "key": keys.ids[0], "files": files, "changed": changed})
     else:
         click.echo(f"{url} needs only key {keys.ids[0]}: {changed:,} of {counted(files, 'file')} encrypted again")
+
+
+def _problems_of(url: str, store: Store) -> list[str]:
+    if holds_backup(store):
+        return checked(store)[1]
+    return verify_histories(url, histories_in(store) or {FIRST: store}, Report(ignores_strays=True)).problems
 
 
 def _outdated_follower() -> CommandFailed:
@@ -57,13 +75,15 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
         raise _outdated_follower()
     problems: list[KeyMismatch | BackupDamaged] = []
     is_archive = any(map(is_of_a_history, names))
+    foreign: list[str] = []
 
     async def convert(name: str) -> bool:
         try:
             return await in_daemon_thread(functools.partial(rekey_file, backend, name, keys))
         except (KeyMismatch, BackupDamaged) as error:  # one bad file must not keep the others on an old key
-            is_foreign = is_archive and isinstance(error, NotEncrypted) and not is_of_a_history(name)
-            if not is_foreign:
+            if is_archive and not is_of_a_history(name):
+                foreign.append(name)
+            else:
                 problems.append(error.with_traceback(None))
             return False
 
@@ -75,6 +95,9 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
     added = sorted(set(await in_daemon_thread(backend.list)) - set(names))
     if any([await convert(name) for name in added]):
         raise _outdated_follower()
+    if foreign:
+        left = counted(len(foreign), "file")
+        note(f"warning: left {left} unchanged, as no part of the archive; the first is {visible(foreign[0])}")
     if problems:
         first = problems[0]
         code = first.code if isinstance(first, KeyMismatch) else "DAMAGED"

@@ -37,9 +37,7 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
     problems and exits with 1. A gap is not a problem, but a keyspace without any cut is.
     """
     stores = {history: storage.open_history(url, history)} if history else histories_in(storage.open(url))
-    report = Report()
-    for one, store in (stores or {FIRST: storage.open(url)}).items():
-        _verify(url, store, report, "" if one == FIRST else f"history {one}: ")
+    report = verify_histories(url, stores or {FIRST: storage.open(url)}, Report())
     problems = report.problems
     gaps = None if problems else sum(span.gap is not None for one in stores.values() for span in Archive(one).spans())
     without_cut = [] if problems else await _without_cut(list(stores.values()))
@@ -90,6 +88,13 @@ async def _without_cut(stores: list[Store]) -> list[str]:
         await asyncio.sleep(NEW_KEYSPACE_SECONDS)
         missing &= {name for store in stores for name in ArchiveView(store).without_cut()}
     return sorted(missing)
+
+
+def verify_histories(url: str, stores: dict[str, Store], report: Report) -> Report:
+    """Add the results to the report, and return it."""
+    for one, store in stores.items():
+        _verify(url, store, report, "" if one == FIRST else f"history {one}: ")
+    return report
 
 
 def _verify(url: str, store: Store, report: Report, label: str) -> None:
