@@ -146,6 +146,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self.complaints: list[dict[str, Any]] = []
+        self.excused: list[BaseException] = []  # handled, though they may still reach the loop
         self.suspended: dict[Process, None] = {}  # those that are paused or dead
         self._now = 1_000.0
         self._timers: list[tuple[float, int, Any]] = []  # timer handles
@@ -154,11 +155,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._turns = 0  # iterations at the current virtual time
         self._kept: list[asyncio.Task[Any]] = []  # asyncio holds only weak references to tasks
         self._kept_max = KEPT_MIN
-        self.set_exception_handler(lambda _, context: self.complaints.append(context))
+        self.set_exception_handler(lambda _, context: self._complain(context))
         self.set_task_factory(self._make_task)
 
     def time(self) -> float:
         return self._now
+
+    def _complain(self, context: dict[str, Any]) -> None:
+        if context.get("exception") not in self.excused:
+            self.complaints.append(context)
 
     def tasks_of(self, process: Process) -> list[asyncio.Task[Any]]:
         """The process's unfinished tasks, in creation order."""
@@ -247,7 +252,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             except (SystemExit, KeyboardInterrupt):
                 raise
             except BaseException as error:
-                self.complaints.append({"message": f"Exception in callback {handle!r}", "exception": error})
+                self._complain({"message": f"Exception in callback {handle!r}", "exception": error})
 
     def end(self) -> None:
         """Cancel and finish every task, including those of dead processes, ignoring their errors."""

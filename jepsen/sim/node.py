@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import web
 
-from jepsen.sim.loop import EPOCH_SECONDS, Process
+from jepsen.sim.loop import EPOCH_SECONDS, Process, VirtualLoop
 from jepsen.sim.network import Host, Network
 from jepsen.sim.wire import SimForwarder, SimPeers, SimServer
 from kvstore.admin.peer_api import PeerClient
@@ -36,6 +36,7 @@ from kvstore.node import Node, NodeStores
 from kvstore.node.gossip import NodeGossip
 from kvstore.replica.environment import Environment
 from kvstore.router.forward import Forwarder
+from kvstore.storage.errors import FileDamaged
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.transport.connection import LinkStats
@@ -103,6 +104,12 @@ class SimNode(Node):
         self._host_on_network: Host | None = None
         self._server: SimServer | None = None
         self.transport: SimTransport | None = None
+
+    def on_fatal(self, error: BaseException) -> None:
+        """The host's guard passes damage on to the loop after reporting it here. The run judges the report."""
+        if isinstance(error, FileDamaged) and isinstance(loop := asyncio.get_running_loop(), VirtualLoop):
+            loop.excused.append(error)
+        super().on_fatal(error)
 
     @property
     def has_begun(self) -> bool:

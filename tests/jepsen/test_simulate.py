@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import gc
 import hashlib
+import itertools
 import os
 import signal
 import subprocess
@@ -36,9 +37,11 @@ from jepsen.sim.simulation import Result, Simulation, run_plan
 from jepsen.sim.workloads import SIMULATED
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
+from kvstore.host.driver import HostDriver
 from kvstore.operations import Failure
 from kvstore.replica.read_queue import Reads
 from kvstore.state.exactly_once import ExactlyOnce
+from kvstore.storage.errors import FileDamaged
 from raft import ReadState
 
 RUNS: tuple[tuple[int, tuple[str, ...], tuple[str, ...]], ...] = (
@@ -272,3 +275,17 @@ def test_ctrl_c_ends_it_and_its_processes_at_once(
 
 def _answer_nothing(self: Reads, state: ReadState, now_ms: int = 0) -> None:
     """No read is ever answered: the demand for progress sees it."""
+
+
+def test_damage_that_stops_a_node_inside_a_callback_is_judged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    on_scheduled, calls = HostDriver._on_scheduled, itertools.count()
+
+    def damaged_once(driver: HostDriver) -> None:
+        if next(calls) == 100:
+            with driver._guard:
+                raise FileDamaged("a page is unreadable", file="log/data.mdb")
+        on_scheduled(driver)
+
+    monkeypatch.setattr(HostDriver, "_on_scheduled", damaged_once)
+    (problem,) = run_briefly(1, ("register",), ("transfer",)).problems
+    assert "has an intact disk, but reported damage" in problem
