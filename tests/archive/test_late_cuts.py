@@ -92,6 +92,9 @@ def test_a_restore_between_late_cuts_warns(ctl, made):  # noqa: F811
     printed = ctl("restore", "arc", "--at", at(9)).stderr
     assert f"archived only until {at(2)}, so it lacks any writes from then until {at(9)}" in printed
     assert f"lacks the new keyspaces {new}" in printed
+    for step, is_warned in (2, False), (9, True):
+        printed = ctl("restore", "arc", "--at", at(step), "--only", shop.info.name, "--as", next(NAMES)).stderr
+        assert ("was deleted or replaced while nothing was archived" in printed) == is_warned
 
 
 @pytest.mark.parametrize("cause", ["pruned", "deleted and pruned", "late base"])

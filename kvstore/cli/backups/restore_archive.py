@@ -44,6 +44,7 @@ from kvstore.cli.backups.restore_cuts import (
     stop_if_interrupted,
     warn_of_newer_data,
     warn_of_unknown_keyspaces,
+    warn_of_unseen_deletions,
 )
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import Source, partly_restored
@@ -97,6 +98,8 @@ def archive_source(
         check_newest(archive, chosen, at_ms)
     elif not selection.only:
         warn_of_unknown_keyspaces(archive, at_ms)
+    else:
+        warn_of_unseen_deletions(archive, [one.cut for one in chosen], at_ms)
     warn_of_newer_data(archive, [one.cut for one in chosen], time_ms)
     restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
     incomplete = partly_restored(restoring, "restore a time before that restore began")

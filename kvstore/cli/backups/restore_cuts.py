@@ -145,6 +145,18 @@ def warn_of_unknown_keyspaces(archive: ArchiveView, time_ms: int) -> None:
         )
 
 
+def warn_of_unseen_deletions(archive: ArchiveView, cuts: list[Cut], time_ms: int) -> None:
+    """For a restore with --only. By that time, the name may have belonged to another keyspace, or to none."""
+    later = archive.unseen_change(archive.cluster_at(time_ms))
+    if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
+        for keyspace in (cut.keyspace for cut in cuts):
+            if keyspace.series not in later.keyspaces and (not later.only or keyspace.name in later.only):
+                note(
+                    f"warning: keyspace {keyspace.name!r} was deleted or replaced while nothing was archived, from "
+                    f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has that of before"
+                )
+
+
 def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> None:
     """For a restore without --at, whose user may expect an earlier cluster's data. Raises CommandFailed.
 
