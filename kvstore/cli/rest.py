@@ -17,6 +17,7 @@ import orjson
 
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.freeze_watch import PROBE_SECONDS, FreezeWatch
 from kvstore.client.connection import disconnect_hint
 from kvstore.client.credentials import Credentials, tls_problem
 from kvstore.client.tcp import ClosingConnector
@@ -36,6 +37,7 @@ class Rest:
         self.endpoints = self._given = endpoints  # tried in this order
         self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(timeout, CONNECT_SECONDS))
         self._session: aiohttp.ClientSession | None = None
+        self.freezes = FreezeWatch()
 
     async def __aenter__(self) -> Self:
         self._session = self.session(timeout=self._timeout)
@@ -70,7 +72,8 @@ class Rest:
         assert request.is_ssl() or not self._credentials.tls, "build URLs with Rest.url"
         request.headers.update(self._credentials.headers())
         try:
-            response = await send(request)
+            async with self.freezes.waiting_for(str(request.url.origin())):
+                response = await send(request)
         except aiohttp.ClientResponseError as error:  # its repr shows the request's headers
             raise aiohttp.ClientError(f"malformed HTTP response: {error.message}") from None
         if 300 <= response.status < 400:
@@ -82,6 +85,20 @@ class Rest:
                 exit_code=failure.FAILED if request.method == "GET" else failure.UNKNOWN,
             )
         return response
+
+    async def watch_for_freezes(self) -> None:
+        """Until cancelled, a request to a frozen node times out within seconds."""
+
+        async def answers(node: str) -> bool:
+            try:
+                async with session.get(f"{node}/healthz"):
+                    return True
+            except (aiohttp.ClientError, TimeoutError, OSError, CommandFailed):
+                return False
+
+        # Its own session, because waiting requests may hold all the connections of another.
+        async with self.session(timeout=aiohttp.ClientTimeout(total=PROBE_SECONDS)) as session:
+            await self.freezes.run(lambda: self.endpoints, answers)
 
     def unreachable(self, errors: Sequence[BaseException] = ()) -> CommandFailed:
         """The failure to report when no endpoint answered, given the errors of the attempts."""

@@ -133,7 +133,8 @@ async def take(
     except DestinationRefused as error:
         raise CommandFailed("REFUSED", str(error)) from None
     except Stuck as error:
-        raise CommandFailed("UNAVAILABLE", str(error), hint=f"check kvctl status; {RESUME_HINT}") from None
+        hint = f"check kvctl status, or back up the other keyspaces with --only; {RESUME_HINT}"
+        raise CommandFailed("UNAVAILABLE", str(error), hint=hint) from None
     except StoreError as error:
         raise CommandFailed("DISK" if isinstance(backend, DirectoryStore) else "STORAGE", str(error)) from None
     except asyncio.CancelledError:  # Ctrl-C

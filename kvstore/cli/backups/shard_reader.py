@@ -15,6 +15,7 @@ from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind
 from kvstore.base.errors import Code, Compacted, KVError, OnlyCopyDamaged, Unavailable, error_type
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
+from kvstore.base.tasks import Tasks
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe, read_answer
 from kvstore.cli.shard_routes import RouteIndex, ShardRoute, parse_routes
@@ -58,9 +59,12 @@ class ShardReader:
     async def __aenter__(self) -> Self:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         self._session = self._rest.session(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES)
+        self._tasks = Tasks()
+        self._tasks.spawn(self._rest.watch_for_freezes())
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._tasks.close()
         await self._session.close()
 
     async def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
@@ -88,7 +92,9 @@ class ShardReader:
                 if kind is Compacted:
                     failure = Compacted(str(error))
                 elif count or not isinstance(failure, Compacted):
-                    failure = Unavailable(f"shard {route.shard} at {source}: {error}")
+                    failure = Unavailable(
+                        f"shard {route.shard} of keyspace {request.keyspace.name} at {source}: {error}"
+                    )
                 if count:
                     break
         raise failure
@@ -102,7 +108,8 @@ class ShardReader:
     def _sources(self, route: ShardRoute) -> list[str]:
         """The user's endpoints are the fallback, because advertised addresses may be unreachable (containers)."""
         sources = dict.fromkeys((*map(self._rest.url, route.sources), *self._rest.endpoints))
-        return sorted(sources, key=lambda one: (one == self._broken.get(route.shard), one in self._unreached))
+        broken, was_frozen = self._broken.get(route.shard), self._rest.freezes.was_frozen
+        return sorted(sources, key=lambda one: (was_frozen(one), one == broken, one in self._unreached))
 
     async def _route(self, request: PieceRequest) -> ShardRoute:
         now, keyspace = asyncio.get_running_loop().time(), request.keyspace
@@ -135,10 +142,14 @@ class ShardReader:
                     await read_answer(response, reading=True)
                     raise NotReached(f"HTTP status {response.status}")
                 self._unreached.discard(endpoint)
-                async for data in response.content.iter_any():
+                while data := await self._next_bytes(endpoint, response):
                     for frame in reader.feed(data):
                         yield frame
         except (aiohttp.ClientError, TimeoutError, ConnectionError) as error:
             self._unreached.add(endpoint)
             raise NotReached(describe(error)) from None
         reader.finish()
+
+    async def _next_bytes(self, endpoint: str, response: aiohttp.ClientResponse) -> bytes:
+        async with self._rest.freezes.waiting_for(endpoint):
+            return await response.content.readany()
