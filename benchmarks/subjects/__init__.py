@@ -58,7 +58,7 @@ SUBJECTS = {
     "limits": Subject(limits.measure, 230, "100,000 workflow runs that wait for a limit"),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
-    "archive": Subject(archive.measure, 220, "a follower, increments and a restore to a cut"),
+    "archive": Subject(archive.measure, 420, "a follower, increments and a restore to a cut"),
     "large-archive": Subject(large_archive.measure, 240, "a million pieces, beside release 0.4.0"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
     "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),

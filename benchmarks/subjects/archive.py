@@ -35,6 +35,7 @@ from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.process_cluster import ProcessCluster
 
 CALLERS = 256
+PUT_ROUNDS = 16
 UNLIMITED_MIB = 10_000  # per second
 LARGE_BYTES = 10_000  # per value; reaches 1 GB quickly
 CHANGES_PER_CUT = 100
@@ -108,7 +109,10 @@ async def _puts(run: Run, sides: dict[str, ProcessCluster], pids: dict[str, list
                 await closed_loop(calls, seconds)
             return await closed_loop(calls, seconds, pids[name])
 
-    samples = await run.alternate({name: partial(sample, name) for name in sides})
+    # The machine's speed varies between rounds by more than a follower costs, so a few rounds show only noise.
+    samples = await run.alternate(
+        {name: partial(sample, name) for name in sides}, rounds=PUT_ROUNDS if run.rounds > 1 else 1
+    )
     table = Table.of_loads("follower", "none")
     table.add_load(f"Puts, {CALLERS} callers", samples["follower"], samples["none"])
     return table
