@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -127,3 +128,13 @@ def test_a_follower_that_started_but_stored_no_cut_is_noticed(ctl, made):  # noq
     made.keyspace(next(NAMES)).add({b"k": b"1"})
     made.set_cluster(NOW_MS + HOUR_MS)
     assert f"archived only until {at(1)}" in ctl("restore", "arc").stderr
+
+
+@pytest.mark.parametrize(("silent_ms", "pruned"), [(0, 0), (60_000, 1), (HOUR_MS, 0)])
+def test_a_prune_on_request_counts_a_short_silence_but_no_long_one(offline, made, monkeypatch, silent_ms, pruned):  # noqa: F811
+    shop = made.keyspace()
+    shop.add({b"k": b"1"})
+    shop.add(kind="base")
+    now_ms = Archive(made.store).latest_ms() + silent_ms
+    monkeypatch.setattr("kvstore.cli.backups.archive_prune.time", Mock(time_ns=lambda: now_ms * 1_000_000))
+    assert offline.json("archive", "prune", "arc", "--retain", "10s")["cuts"] == pruned

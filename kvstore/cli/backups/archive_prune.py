@@ -47,8 +47,9 @@ async def prune(
 ) -> None:
     """Delete the chains that the retention no longer needs, and the files of failed uploads.
 
-    A follower does this by itself, and may be running. The retention counts back from the follower's last write. The
-    newest chain of a keyspace is kept, unless the keyspace was deleted before the retention period.
+    A follower does this by itself, and may be running. If nothing was written for five minutes, the retention counts
+    back from the last write. The newest chain of a keyspace is kept, unless the keyspace was deleted before the
+    retention period.
     """
     if retain is not None and retain.ambiguity:
         raise click.UsageError(f"nothing was pruned: {retain.ambiguity}")
@@ -57,8 +58,9 @@ async def prune(
         archive = Archive(storage.open_history(url, history))
         newest = archive.cluster_at()
         retain_ms = newest.retain_ms if retain is None else retain.seconds * 1_000
-        # Neither clock alone can expire a cut early: not this machine's, and not the one that labelled the cuts.
-        now_ms = min(time.time_ns() // 1_000_000, archive.latest_ms())
+        # As for a follower, a long pause since the last write does not count. This machine's clock may have caused it.
+        now_ms, latest_ms = time.time_ns() // 1_000_000, archive.latest_ms()
+        now_ms = latest_ms if now_ms - latest_ms > retention.PAUSE_MS_MIN else now_ms
         return retention.prune(archive, retention.cutoff(now_ms, retain_ms, newest.pause), dry_run=dry_run)
 
     try:
