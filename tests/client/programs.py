@@ -12,13 +12,14 @@ import atexit
 import ctypes
 import multiprocessing
 import os
+import selectors
 import signal
 import socket
 import threading
 import time
 import traceback
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from unittest import TestCase
+from unittest import TestCase, mock
 
 if sys.argv[1] == "gevent_shutdown":  # registered first, so it runs last
     atexit.register(lambda: print("still running:", [not one.thread._ended for one in unclosed._opened.values()]))
@@ -92,7 +93,8 @@ def async_client_after_fork():
 
 
 def fork_during_async_call():
-    loop = asyncio.new_event_loop()
+    selector = selectors.DefaultSelector()
+    loop = asyncio.SelectorEventLoop(selector)
     kv = loop.run_until_complete(Client(ENDPOINT, timeout=60).open())
     loop.run_until_complete(kv.put(NAME, "0"))
 
@@ -103,9 +105,11 @@ def fork_during_async_call():
 
     for iterations in (1, 2):  # queued, then sent
         call = loop.create_task(kv.put(NAME, "1"))
-        for _ in range(iterations):
-            loop.call_soon(loop.stop)
-            loop.run_forever()
+        with mock.patch.object(selector, "select", return_value=[]):  # an early answer must not end the call
+            for _ in range(iterations):
+                loop.call_soon(loop.stop)
+                loop.run_forever()
+        assert not call.done()
         in_child(finish)
         loop.run_until_complete(call)
     assert loop.run_until_complete(kv.get_record(NAME)).version == 3
