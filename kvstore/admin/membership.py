@@ -72,7 +72,7 @@ class MembershipAdmin:
         self._quiet = QuietLog(logger)
         self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
         self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
-        replacement = ReplacementAdmin(
+        self.replacement = ReplacementAdmin(
             host,
             router,
             peers,
@@ -85,7 +85,7 @@ class MembershipAdmin:
         )
         self._removal = RemovalCheck(host, router, peers)
         self.handlers = [
-            *replacement.handlers,
+            *self.replacement.handlers,
             *self._removal.handlers,
             calls.admit.handled_by(self._admit),
             calls.join.handled_by(self._join_here),

@@ -264,7 +264,7 @@ class NodeAdmin:
     # -- see admin/status --------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        return self._status.status()
+        return {**self._status.status(), "replacing": self._membership.replacement.asking()}
 
     def shards(self) -> list[dict[str, Any]]:
         return self._status.shards()

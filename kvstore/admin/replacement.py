@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 CONFIRM_MS = 2_000  # for one shard's leader to reach its majority
 CONFIRMING_MAX = 256  # shards at once, on one leader's node
+ASKING_MS = 15_000  # a node that waits for its replacement asks again sooner
 
 
 class ReplacementAdmin:
@@ -66,6 +67,7 @@ class ReplacementAdmin:
         self._cluster = cluster
         self._removing = removing
         self._join = join
+        self._asked_ms: dict[str, int] = {}  # by former node id, on the boot clock
         self.handlers = [
             calls.admit_replacement.handled_by(self._admit),
             calls.replace_member.handled_by(self._replace_here),
@@ -75,14 +77,25 @@ class ReplacementAdmin:
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
+    def asking(self) -> list[str]:
+        """The ids of the members that are asking this node to be replaced. Nothing else shows that they run."""
+        since_ms = self._environment.clock.boot_ms() - ASKING_MS
+        self._asked_ms = {node: at_ms for node, at_ms in self._asked_ms.items() if at_ms > since_ms}
+        return sorted(self._asked_ms)
+
     async def _admit(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict:
         self._check_cluster(cluster)
+        if former in self._environment.addresses:  # which bounds the dictionary
+            self._asked_ms[former] = self._environment.clock.boot_ms()
         version = self._environment.cluster_version
         if not version.allows(Feature.SELF_REPLACEMENT):
             by_hand = "if the others cannot be restarted without it, replace it by hand (docs/operations.md)"
             return Verdict(obstacle=f"{version.refusal(Feature.SELF_REPLACEMENT)}; {by_hand}")
         call = calls.replace_member(cluster=cluster, former=former, member=member, dry_run=dry_run)
-        return await self._node.at_leader(META_SHARD, call)
+        verdict = await self._node.at_leader(META_SHARD, call)
+        if verdict.final:  # it exits
+            self._asked_ms.pop(former, None)
+        return verdict
 
     def _check_cluster(self, cluster: str) -> None:
         if cluster != self._cluster:

@@ -166,6 +166,7 @@ def node_rows(
         rows.append(
             {
                 "name": member["name"],
+                "node_id": node,
                 "address": member["address"],
                 "state": member["state"],
                 "state_age_ms": member["state_age_ms"],
