@@ -80,6 +80,11 @@ def incomplete_keyspaces(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
     return sorted(set.intersection(*reports)) if reports else []
 
 
+def is_replacing(member: Mapping[str, Any], statuses: Iterable[Mapping[str, Any]]) -> bool:
+    """Whether the member runs but does not answer, because it waits to replace its lost data directory."""
+    return any(member.get("node_id") in status.get("replacing", ()) for status in statuses)
+
+
 @dataclass(frozen=True, slots=True)
 class ShardView:
     """`leader` is None while no node that is up leads it."""

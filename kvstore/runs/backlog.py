@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import NamedTuple
 
 from kvstore.runs import queries
@@ -17,23 +18,35 @@ _INDEXES = (b"due", b"first", b"future")
 
 
 class Backlog(NamedTuple):
-    paused: RunPage  # among the newest runs; it has a cursor if older ones were not read
+    paused: RunPage  # it has a cursor if older ones were not read
     oldest: list[Run]  # the first due run of each queue
     served: frozenset[str]  # the workflows of the registered workers
+    all_queues: bool  # False if an index has more than QUEUES_MAX
 
 
-async def survey(store: Store) -> Backlog:
+async def survey(store: Store, *, seconds: float = math.inf) -> Backlog:
+    """Paused runs have no index, so the search for them goes back from the newest run for about `seconds`."""
     indexes = [b"%s%02d/%s/" % (ROOT, partition, name) for partition in range(PARTITIONS) for name in _INDEXES]
     paused, workers, queues = await asyncio.gather(
-        queries.list_runs(store, status="paused", limit=PAUSED_MAX),
+        _paused(store, seconds),
         queries.workers(store),
         asyncio.gather(*(_first_due(store, prefix) for prefix in indexes)),
     )
     served = frozenset(name for info in workers.values() for name in info.workflows)
-    return Backlog(paused, [run for runs in queues for run in runs], served)
+    return Backlog(paused, [run for runs, _ in queues for run in runs], served, all(whole for _, whole in queues))
 
 
-async def _first_due(store: Store, prefix: bytes) -> list[Run]:
+async def _paused(store: Store, seconds: float) -> RunPage:
+    loop = asyncio.get_running_loop()
+    deadline, cursor = loop.time() + seconds, None
+    while True:
+        page = await queries.list_runs(store, status="paused", limit=PAUSED_MAX, cursor=cursor)
+        if page.runs or (cursor := page.cursor) is None or loop.time() >= deadline:
+            return page
+
+
+async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run], bool]:
+    """The first run of each queue, and whether those are all queues."""
     runs = []
     start: bytes | None = prefix
     end = prefix_end(prefix)
@@ -46,4 +59,4 @@ async def _first_due(store: Store, prefix: bytes) -> list[Run]:
             if run := try_decode(Run, item.value):
                 runs.append(run)
                 start = max(prefix_end(item.key.rsplit(b"/", 2)[0] + b"/"), item.key + b"\0")
-    return runs
+    return runs, start is None or start >= end

@@ -44,6 +44,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
             "nodes": node_rows(cluster.members(), pulses, census, rates),
             "heat": heat([route.id for route in router.routing().routes], census, pulses.values()),
             "operators": census["operators"],
+            "keyspaces": [],
             "events": [],
         }
         send(observed, "beat", beat | changed)
@@ -67,6 +68,11 @@ def checks(evidence: Evidence) -> list[tuple[str, str]]:
 
 def evidence(cluster: SampleCluster | None = None, **changed: Any) -> Evidence:
     return Evidence(observe(cluster or SampleCluster(), **changed), settings=dict(SETTINGS))
+
+
+def meta_on(*voters: str) -> dict[str, Any]:
+    replicas = [{"node": name, "role": "voter"} for name in voters]
+    return {"id": 1, "epoch": {"version": 1, "conf": 1}, "leader": voters[0], "replicas": replicas}
 
 
 def test_nothing_is_wrong() -> None:
@@ -191,7 +197,8 @@ def test_the_picture_fits_the_terminal(columns: int, rows: int, shards: int) -> 
     lines = shown(observed, columns=columns, rows=rows)
     assert len(lines) <= rows
     assert max(map(len, lines)) <= columns
-    assert lines[0].startswith("● healthy: 7 nodes alive")
+    assert lines[0].startswith(f"● 7 nodes alive, {shards:,} shard")
+    assert lines[0].endswith("kvctl doctor checks the rest")
     assert sum(line.startswith("■ n") for line in lines) >= 4
 
 
@@ -312,9 +319,9 @@ def unused() -> Iterator[Kvctl]:
 def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
     ctl = unused
     ctl("put", "a/1", "x")
+    eventually(lambda: wrong_but_disks(ctl) == [], seconds=20)  # once every node has reported its disk
     result = ctl("doctor", exit_code=None)
-    assert wrong_but_disks(ctl) == []
-    assert result.stdout.splitlines()[-1].startswith(("nothing is wrong", "no problems")) == (result.exit_code == 0)
+    assert result.stdout.splitlines()[-1].startswith("no problems") == (result.exit_code == 0)
     document = ctl.json("explain", "a/1")
     assert (document["key"], document["exists"]) == ("a/1", True)
     assert document["shard"]["leader"] in ("n1", "n2", "n3")
@@ -331,7 +338,7 @@ def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
 def test_a_real_cluster_in_one_picture(ctl: Kvctl) -> None:
     """How full this machine's disk is, and how busy, is not for a test to say."""
     lines = ctl("top", "--once").stdout.splitlines()
-    assert lines[0].startswith(("● healthy: 3 nodes alive", "● all shards are available, with warnings"))
+    assert lines[0].startswith(("● 3 nodes alive", "● all shards are available, with warnings"))
     assert sum(line.startswith("■ n") for line in lines) == 3
     document = ctl.json("top", "--once")
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2", "n3"]
@@ -374,7 +381,7 @@ def test_shards_that_depend_on_one_host_are_reported() -> None:
             node.row = {**node.row, "labels": {"host": host}}
         del seen.observed.shards[1:]
         seen.observed.shards[0].voters = names[:3]
-        seen.led[1] = {"id": 1, "replicas": [{"node": names[place], "role": "voter"} for place in meta]}
+        seen.meta = meta_on(*(names[place] for place in meta))
         return [(one.level, one.what) for one in diagnose(seen) if one.check == "host_majority"]
 
     assert found("xyzz", meta=(0, 1, 3)) == []

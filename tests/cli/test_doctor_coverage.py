@@ -3,6 +3,7 @@
 import logging
 from pathlib import Path
 
+import click
 import pytest
 import yaml
 
@@ -202,10 +203,11 @@ def test_credentials(age, left, level):
 def test_keyspace_limits(keyspace, expected):
     one = having(keyspaces=[keyspace])
     assert checks(one) == expected
-    assert ("nothing is wrong" in summary(diagnose(one))) == (not expected)
+    assert ("no problems found;" in click.unstyle(summary(diagnose(one)))) == (not expected)
 
 
 def test_skipped_checks_are_named_once_for_each_cause():
     found = diagnose(having(skipped=[Skipped(("clock", "disk"), "too old", node=name) for name in ("n3", "n2")]))
     assert [(one.what, one.why) for one in found] == [("not checked on n2, n3: clock, disk", "too old")]
-    assert summary(found) == "no problems found, but some checks were skipped"
+    assert summary(found) == "incomplete: some checks were skipped"
+    assert found[0].level == WARNING

@@ -13,7 +13,7 @@ from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.observed import Trouble
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
-from tests.cli.test_doctor import checks, evidence
+from tests.cli.test_doctor import checks, evidence, meta_on
 
 
 def damage(repair, shard=2, **fields):
@@ -116,6 +116,7 @@ def test_a_shard_that_was_split_off_a_witness_lacks_its_vote():
 
 def test_the_meta_group_can_stop_too():
     found = seen(n1=disk(damage("waiting", 1)))
+    found.meta = meta_on("n1", "n2", "n3")
     found.statuses = {
         name: {"shards": [{"id": 1, "leader": None, "damaged": name == "n2"}]} for name in ("n1", "n2", "n3")
     }

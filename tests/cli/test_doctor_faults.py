@@ -114,4 +114,4 @@ def test_one_node_is_lost_then_the_majority(own: ThreadedCluster) -> None:
     assert "no_quorum" not in findings
     own.kill("n2")
     findings = findings_once(ctl, lambda findings: {"no_quorum", "no_placement_driver"} <= set(findings))
-    assert findings["no_quorum"] == "shard 2 can't be read or written: no quorum"
+    assert findings["no_quorum"] == "2 shards (1, 2) can't be read or written: no quorum"

@@ -2,13 +2,14 @@
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.meta.policy import Grant
-from kvstore.runs import backlog, transitions
+from kvstore.runs import backlog, queries, transitions
 from kvstore.runs.records import Failure
 from kvstore.runs.store import require
 from kvstore.workflows import Worker
@@ -72,3 +73,15 @@ async def test_runs_are_read_only_with_a_grant(monkeypatch):
             found = json.loads(ended.stdout)
             assert ("runs_paused" in [one["check"] for one in found]) == (who != "other")
             assert any("requires the grant default:read:workflows/" in one["why"] for one in found) == (who == "other")
+
+
+@simulated
+async def test_the_survey_says_what_it_left_out(cluster, kv, runs):
+    await store(kv, "old", "broken", 60, paused=True)
+    await asyncio.gather(*(store(kv, str(number), f"job-{number % 2}", number / 100) for number in range(300)))
+    with mock.patch.multiple(queries, LIST_ROUNDS_MAX=1, ROUND_KEYS=4):
+        hurried, whole = await backlog.survey(kv, seconds=0), await backlog.survey(kv)
+    assert hurried.paused.cursor and not hurried.paused.runs
+    assert [run.name for run in whole.paused.runs] == ["broken"] and whole.all_queues
+    with mock.patch.object(backlog, "QUEUES_MAX", 1):
+        assert not (await backlog.survey(kv)).all_queues

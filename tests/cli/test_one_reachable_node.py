@@ -80,13 +80,15 @@ async def test_older_nodes(tmp_path, release):
         old, _, new = cluster.endpoints
         for endpoints, detailed in ((new, ["n1", "n2", "n3"]), (old, ["n1"]), (f"{old},{new}", ["n1", "n3"])):
             status = Kvctl(endpoints).json("status", "--timeout", "20")
-            assert status["healthy"]
+            assert status["unchecked"] == sorted({"n1", "n2", "n3"} - {*detailed})
+            assert status["healthy"] == (len(detailed) == 3)
+            assert all(one["up"] for one in status["nodes"]) and all(one["leader"] for one in status["shards"])
             assert [one["name"] for one in status["nodes"] if "status" in one] == detailed
         assert any("on n1, n2:" in one and "certificate" in one for one in findings(Kvctl(new), "skipped"))
         text = Kvctl(old)("doctor", exit_code=None).stdout
         assert all(f"not checked on {name}: inconsistent, apply_lag" in text for name in ("n2", "n3"))
         assert "relaying needs version 0.4" in text
-        assert text.endswith("but some checks were skipped\n")
+        assert text.endswith("some checks were skipped\n")
 
     async def settled():
         lists = [await cluster.get(name, "/v1/members") for name in ("n1", "n3")]

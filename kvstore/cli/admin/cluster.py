@@ -18,10 +18,10 @@ import click
 
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.admin.placement import can_stop, drain, host_option, path_of, scatter, undrain
-from kvstore.cli.cluster_status import NodeView, ShardView, incomplete_keyspaces, node_view, shard_views
+from kvstore.cli.cluster_status import NodeView, ShardView, incomplete_keyspaces, is_replacing, node_view, shard_views
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
-from kvstore.cli.reach import DOWN, UNASKED, UP, Reached, reach_all
+from kvstore.cli.reach import DOWN, Reached, reach_all
 from kvstore.cli.records import readable, typed
 from kvstore.cli.render import bytes_text, columns, duration_text, note, print_json, print_table, round_trip_text
 from kvstore.cli.rest import Rest
@@ -53,14 +53,19 @@ async def status(target: Target) -> None:
         reached = await reach_all(rest)
         views = [_view_of(one) for one in reached]
         shards = await _with_unasked_leaders(rest, views)
-    all_up = all(one.state in (UP, UNASKED) for one in reached)
+    statuses = [one.status for one in reached]
+    replacing = [one.name for one in reached if not one.status and is_replacing(one.member, statuses)]
+    unchecked = [one.name for one in reached if not one.status]
+    if any("node_id" not in one.member for one in reached):  # the endpoints stand in for the members
+        unchecked.append("the member list")
     damaged = [view.name for view in views if view.awaits_repair]
     incomplete = incomplete_keyspaces(view.raw for view in views)
-    healthy = all_up and not (damaged or incomplete) and bool(shards) and all(shard.leader for shard in shards)
+    healthy = not (unchecked or damaged or incomplete) and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
             {
                 "healthy": healthy,
+                "unchecked": unchecked,
                 "cluster": next((view.raw["cluster_id"] for view in views if "cluster_id" in view.raw), None),
                 "nodes": [_node_json(view, one.member) for view, one in zip(views, reached, strict=True)],
                 "shards": [{"id": shard.id, "leader": shard.leader, "term": shard.term} for shard in shards],
@@ -69,12 +74,14 @@ async def status(target: Target) -> None:
         return
     print_table(
         ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", "VERSION"),
-        [_node_row(view, one, shards) for view, one in zip(views, reached, strict=True)],
+        [_node_row(view, one, shards, replacing) for view, one in zip(views, reached, strict=True)],
     )
-    missing = [view.name for view in views if not view.up]
+    missing = [view.name for view in views if not view.up and view.name not in replacing]
     orphans = [str(shard.id) for shard in shards if not shard.leader]
     if missing:
         note(f"not answering: {', '.join(missing)}")
+    if replacing:
+        note(f"replacing a lost data directory: {', '.join(replacing)}; run kvctl doctor")
     for view in views:
         if view.up and not view.raw:
             note(f"no details of {view.name}: {view.note}")
@@ -84,6 +91,8 @@ async def status(target: Target) -> None:
         note(f"without a leader: shard {', '.join(orphans)}")
     if incomplete:
         note(f"keys without a running replica: keyspace {', '.join(incomplete)}; run kvctl doctor")
+    if unchecked:
+        note(f"not checked: {', '.join(unchecked)}")
     if healthy:
         note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
 
@@ -127,9 +136,13 @@ def _node_json(view: NodeView, member: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _node_row(view: NodeView, reached: Reached, shards: Sequence[ShardView]) -> tuple[Any, ...]:
+def _node_row(
+    view: NodeView, reached: Reached, shards: Sequence[ShardView], replacing: Sequence[str]
+) -> tuple[Any, ...]:
     state = reached.state
-    if not view.up and reached.member.get("state") in ("suspect", "dead", "left"):
+    if view.name in replacing:
+        state = "replacing"
+    elif not view.up and reached.member.get("state") in ("suspect", "dead", "left"):
         state = str(reached.member["state"])
     led = view.leads if view.raw else [shard.id for shard in shards if shard.leader == view.name]
     leads = ", ".join(str(shard) for shard in led[:8]) + (" …" if len(led) > 8 else "")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
 import click
@@ -18,6 +18,7 @@ from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 
 CHECK_SECONDS = 6 * SNAPSHOT_SECONDS_MAX + 90.0  # longer than the server's limit for one shard
+ROUNDS_MAX = 3  # over the shards that have appeared since the last round
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl check\n  kvctl check 2 7 -o json")
@@ -29,16 +30,12 @@ async def check(target: Target, shards: tuple[int, ...]) -> None:
     Checks the given shards, or all shards of all keyspaces, one at a time. A replica that differs from the majority is
     rebuilt. Exits with 0 if every replica was compared and all agree, otherwise with 1.
     """
-    if not shards:
-        async with target.rest() as rest:
-            routes = await rest.get("/v1/routes")
-        shards = tuple(sorted({META_SHARD, *(route["id"] for route in routes["shards"])}))
     reports = []
     async with target.rest(seconds=CHECK_SECONDS) as rest:
-        for shard in shards:
-            reports.append(await _check(rest, shard, keep_going=len(shards) > 1))
+        async for report in _check_each(rest, shards) if shards else _check_all(target, rest):
+            reports.append(report)
             if not target.json:
-                _show(reports[-1])
+                _show(report)
     totals = Counter(report["status"] for report in reports)
     if target.json:
         print_json(reports)
@@ -49,13 +46,39 @@ async def check(target: Target, shards: tuple[int, ...]) -> None:
         sys.exit(failure.FAILED)
 
 
+async def _check_each(rest: Rest, shards: Sequence[int]) -> AsyncIterator[dict[str, Any]]:
+    for shard in shards:
+        yield await _check(rest, shard, keep_going=len(shards) > 1)
+
+
+async def _check_all(target: Target, rest: Rest) -> AsyncIterator[dict[str, Any]]:
+    """Also checks the shards that split off meanwhile, and reports the keys for which no shard is known."""
+    done: set[int] = set()
+    for rounds_left in range(ROUNDS_MAX, -1, -1):
+        async with target.rest() as quick:
+            routes = await quick.get("/v1/routes")
+        if not (new := sorted({META_SHARD, *(route["id"] for route in routes["shards"])} - done)):
+            break
+        done.update(new)
+        for shard in new:
+            yield await _check(rest, shard, keep_going=True) if rounds_left else _incomplete(shard, "it is too new")
+    async with target.rest() as quick:
+        status = await quick.get("/v1/status")
+    for name in status.get("incomplete_keyspaces", ()):  # not reported before version 0.5
+        yield _incomplete(None, f"some keys of keyspace {name} have no known replica on a running node")
+
+
+def _incomplete(shard: int | None, error: str) -> dict[str, Any]:
+    return {"shard": shard, "status": "incomplete", "error": error, "replicas": []}
+
+
 async def _check(rest: Rest, shard: int, *, keep_going: bool) -> dict[str, Any]:
     try:
         return dict(await rest.change("POST", f"/v1/shards/{shard}/check"))
     except CommandFailed as error:
         if not keep_going or error.code == "UNREACHABLE":
             raise
-        return {"shard": shard, "status": "incomplete", "error": error.message, "replicas": []}
+        return _incomplete(shard, error.message)
 
 
 def is_only_damaged(report: Mapping[str, Any]) -> bool:
@@ -68,7 +91,7 @@ def is_only_damaged(report: Mapping[str, Any]) -> bool:
 
 def _show(report: dict[str, Any]) -> None:
     detail = f": {report['error']}" if "error" in report else f" at index {report['index']}"
-    click.echo(f"shard {report['shard']}: {report['status']}{detail}")
+    click.echo(f"shard {report['shard'] or 'unknown'}: {report['status']}{detail}")
     if report["status"] == "consistent":
         return
     for replica in report["replicas"]:

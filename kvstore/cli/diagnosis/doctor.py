@@ -1,9 +1,10 @@
 """`kvctl doctor`: reports problems, their impact and next steps. It changes nothing.
 
 `diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
-is 0 if there are only remarks, and 1 if there is a problem or no node answers.
+is 0 if there are only remarks, and 1 if there is a problem, a check was skipped or no node answers.
 
 Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
+Invariant: replicas are counted over `Evidence.groups`, which includes the meta group.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from statistics import median_low
 from typing import Any
 
@@ -22,15 +23,17 @@ from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.cli import failure
-from kvstore.cli.cluster_status import incomplete_keyspaces
+from kvstore.cli.cluster_status import incomplete_keyspaces, is_replacing
 from kvstore.cli.diagnosis import doctor_backups, doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
 from kvstore.cli.diagnosis.check import is_only_damaged
-from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather, shards_text
-from kvstore.cli.diagnosis.observed import NodeSeen, Observed, ShardSeen, Trouble
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, Skipped, gather, shards_text
+from kvstore.cli.diagnosis.observed import NodeSeen, ShardSeen, Trouble
 from kvstore.cli.records import typed
 from kvstore.cli.render import bytes_text, counted, duration_text, print_json
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.placement.model.observed import NodeView
+from kvstore.placement.model.view import homes, meta_voters_wanted
 from kvstore.recovery.findings import listing
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
@@ -39,21 +42,24 @@ MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl doctor\n  kvctl doctor -o json | jq '.[] | select(.level == \"bad\")'")
+@click.option("--allow-skipped", is_flag=True, help="Report skipped checks as remarks, which keep exit code 0.")
 @kvctl_command
-async def doctor(target: Target) -> None:
+async def doctor(target: Target, allow_skipped: bool) -> None:
     """Diagnose problems and suggest next steps.
 
     Checks every condition that has a node alert or refuses requests: quorums, replicas, full or damaged disks, clocks,
     overload, certificates, credentials, archives and the keyspaces' limits. It also looks for paused and overdue
-    workflow runs in the selected keyspace. Exits with 0 if there are no problems, or else 1.
-    Remarks do not affect the exit code. They include missing protections, and checks that had to be skipped.
+    workflow runs in the selected keyspace. Exits with 0 if every check ran and found no problem, or else 1.
+    Remarks, such as missing protections, do not affect the exit code.
     """
     evidence = await gather(target)
+    if allow_skipped:
+        evidence.skipped = [replace(one, accepted=True) for one in evidence.skipped]
     findings = diagnose(evidence)
     if target.json:
         print_json([asdict(finding) for finding in findings])
     else:
-        _show(evidence.observed, findings)
+        _show(evidence, findings)
     if any(finding.level != REMARK for finding in findings):
         sys.exit(failure.FAILED)
 
@@ -106,15 +112,15 @@ def diagnose(evidence: Evidence) -> list[Finding]:
 
 def _quorums(evidence: Evidence) -> Iterator[Finding]:
     """Shards without a quorum, grouped by the down nodes that cause it."""
-    observed = evidence.observed
-    for down, shards in _grouped(observed, _without_quorum(observed)):
-        enough = next(iter(shards))
-        needed = len(enough.voters) // 2 + 1 - sum(map(observed.is_up, enough.voters))
+    for down, shards in _grouped(evidence, _without_quorum(evidence)):
+        enough = shards[-1]
+        needed = max(len(shard.voters) // 2 + 1 - len(evidence.live_voters(shard)) for shard in shards)
         yield Finding(
             check="no_quorum",
             level=BAD,
             what=f"{_named(shards)} can't be read or written: no quorum",
-            why=f"{len(down)} of {len(enough.voters)} replicas are down, on {', '.join(down)}; a majority must be up",
+            why=f"{len(down)} of {len(enough.voters)} replicas are down, on {', '.join(down)}; a majority must be up"
+            + _meta_note(shards),
             next=[
                 f"start {'one' if needed == 1 else needed} of {', '.join(down)} again (systemctl start kvstore)",
                 "only if those disks are permanently lost: kvctl restore --help; without a backup, kvctl recover "
@@ -125,7 +131,7 @@ def _quorums(evidence: Evidence) -> Iterator[Finding]:
 
 def _without_replicas(evidence: Evidence) -> Iterator[Finding]:
     """Shards that no running node remembers, so that no other check sees them."""
-    explained = {shard.keyspace for shard in _without_quorum(evidence.observed)}
+    explained = {shard.keyspace for shard in _without_quorum(evidence)}
     if names := [name for name in incomplete_keyspaces(evidence.statuses.values()) if name not in explained]:
         yield Finding(
             check="no_replica",
@@ -144,25 +150,21 @@ def _without_replicas(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
-def _without_quorum(observed: Observed) -> list[ShardSeen]:
-    return [
-        shard
-        for shard in observed.shards
-        if shard.voters and sum(map(observed.is_up, shard.voters)) <= len(shard.voters) // 2
-    ]
+def _without_quorum(evidence: Evidence) -> list[ShardSeen]:
+    return [one for one in evidence.groups if one.voters and len(evidence.live_voters(one)) <= len(one.voters) // 2]
 
 
 def _leaders(evidence: Evidence) -> Iterator[Finding]:
-    observed = evidence.observed
-    stuck = {shard.id for shard in _without_quorum(observed)} | doctor_damage.stopped_shards(evidence).keys()
+    stuck = {shard.id for shard in _without_quorum(evidence)} | doctor_damage.stopped_shards(evidence).keys()
     stuck |= doctor_damage.only_copies(evidence)
-    shards = [shard for shard in observed.shards if shard.trouble == Trouble.LEADERLESS and shard.id not in stuck]
+    shards = [shard for shard in evidence.groups if shard.trouble == Trouble.LEADERLESS and shard.id not in stuck]
     if shards:
         yield Finding(
             check="no_leader",
             level=BAD,
             what=f"{_named(shards)} {'has' if len(shards) == 1 else 'have'} no leader, though a majority is up",
-            why="an election takes 1 to 2 seconds; if this persists, the replicas cannot reach each other",
+            why="an election takes 1 to 2 seconds; if this persists, the replicas cannot reach each other"
+            + _meta_note(shards),
             next=[
                 f"kvctl status  # roles of shard {shards[0].id} on its nodes",
                 "kvctl members  # check connectivity",
@@ -172,8 +174,8 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _cut_off(evidence: Evidence) -> Iterator[Finding]:
-    """Replicas that know no leader although the routes show one. This also covers the meta group."""
-    known = {shard.id for shard in evidence.observed.shards if shard.trouble >= Trouble.NO_QUORUM}
+    """Replicas that know no leader although their group has one."""
+    known = {shard.id for shard in evidence.groups if shard.trouble >= Trouble.NO_QUORUM}
     known |= doctor_damage.stopped_shards(evidence).keys()
     for name, status in sorted(evidence.statuses.items()):
         replicas = [one for one in status.get("shards", ()) if one["id"] not in known and not one.get("problem")]
@@ -195,6 +197,19 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         if node.is_up and node.row["state"] != "suspect":
             continue
+        if is_replacing(node.row, evidence.statuses.values()):
+            yield Finding(
+                check="node_replacing",
+                level=WARNING,
+                what=f"node {node.name} ({node.row['address']}) has lost its data directory, and is replacing itself",
+                why="it runs, but serves nothing until every shard has confirmed a majority without its old replicas",
+                next=[
+                    f"do not remove {node.name}, and keep its files; its log says what it waits for",
+                    "if it persists: A lost data directory in docs/operations.md",
+                ],
+            )
+            continue
+        held = sum(node.name in (*shard.voters, *shard.learners) for shard in evidence.groups)
         age = node.row["state_age_ms"]
         since = f" for {duration_text(age / 1_000)}" if age is not None and node.row["state"] != "alive" else ""
         how = "is not responding" if node.text == "no answer" else f"is {node.text}"
@@ -204,7 +219,7 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
             check="node_down",
             level=WARNING if node.is_up else BAD,
             what=f"node {node.name} ({node.row['address']}) {how}{since}",
-            why=f"it holds {node.replicas:,} replicas; another node failure may make shards unavailable{replaced}",
+            why=f"it holds {counted(held, 'replica')}; another node failure may make shards unavailable" + replaced,
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
                 f"if it never comes back: kvctl node remove {node.name}",
@@ -330,12 +345,19 @@ def _replicas_of(evidence: Evidence, name: str) -> Iterable[Mapping[str, Any]]:
 def _missing(evidence: Evidence) -> Iterator[Finding]:
     """Shards that have a quorum but fewer live replicas than the replication factor."""
     observed, settings = evidence.observed, evidence.settings
-    members = sum(node.row["state"] != "left" for node in observed.nodes.values())
-    stuck = {shard.id for shard in _without_quorum(observed)}
+    nodes = [
+        NodeView(id=name, name=name, host=node.row["labels"].get("host", ""), draining=node.row["draining"])
+        for name, node in observed.nodes.items()
+    ]
+    members = homes(nodes)
+    stuck = {shard.id for shard in _without_quorum(evidence)}
     short = []
-    for shard in observed.shards:
-        wanted = min(members, _factor(settings, shard.keyspace)) if settings else len(shard.voters)
-        up = sum(map(observed.is_up, shard.voters))
+    for shard in evidence.groups:
+        if shard.id == META_SHARD:
+            wanted = meta_voters_wanted(nodes)
+        else:
+            wanted = min(members, _factor(settings, shard.keyspace)) if settings else len(shard.voters)
+        up = len(evidence.live_voters(shard))
         if shard.voters and up < wanted and shard.id not in stuck:
             short.append((up - wanted, shard.id, f"{up} of {wanted}", shard))
     if short:
@@ -345,7 +367,8 @@ def _missing(evidence: Evidence) -> Iterator[Finding]:
             check="under_replicated",
             level=WARNING,
             what=f"{named} {have} too few live replicas",
-            why=f"shard {worst} has {text} replicas on live nodes; the rest are rebuilt if other nodes are available",
+            why=f"shard {worst} has {text} replicas on live nodes; the rest are rebuilt if other nodes are available"
+            + _meta_note([one[-1] for one in short]),
             next=["kvctl operators  # check for repairs in progress", "kvctl members"],
         )
     if "replication_factor" not in settings:
@@ -451,9 +474,19 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _overload(evidence: Evidence) -> Iterator[Finding]:
-    """The keyspace whose work is refused need not be the cause."""
+    """The keyspace whose work is refused need not be the cause, and none is where the cluster cannot do the work."""
     rows = evidence.observed.keyspaces
-    if shedding := [row for row in rows if is_shedding(row)]:
+    obstacles = {row["name"]: _obstacle(evidence, row["name"]) for row in rows if is_shedding(row)}
+    for obstacle in sorted(set(obstacles.values()) - {""}):
+        names = [name for name in obstacles if obstacles[name] == obstacle]
+        yield Finding(
+            check="overloaded",
+            level=WARNING,
+            what=f"work is being shed while {obstacle}",
+            why=f"callers in keyspace {listing(names)} must wait and retry; a rate limit would not help",
+            next=["kvctl top  # the nodes' states", "on the shards' leaders: iostat -x 1; dmesg | tail"],
+        )
+    if shedding := [row for row in rows if obstacles.get(row["name"]) == ""]:
         name, share = rows[0]["name"], demand(rows[0]) / sum(map(demand, rows))
         refused = ", ".join(f"{row['shed_per_second']:,.0f} in {row['name']}" for row in shedding)
         yield Finding(
@@ -466,6 +499,20 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
                 f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
             ],
         )
+
+
+def _obstacle(evidence: Evidence, keyspace: str) -> str:
+    """What keeps the keyspace's shards from working, whatever their load. Empty if nothing does."""
+    observed = evidence.observed
+    shards = [shard for shard in observed.shards if shard.keyspace == keyspace]
+    holders = {name for shard in shards for name in shard.voters}
+    if stalled := [name for name, node in observed.nodes.items() if name in holders and node.row.get("disk_slow")]:
+        return f"the disk of {', '.join(stalled)} is stalled"
+    if unavailable := [shard for shard in shards if shard.leader is None]:
+        return f"there is no leader of {_named(unavailable)}"
+    if not any(row.get("cost_per_second") for row in observed.keyspaces):
+        return "none is being served"
+    return ""
 
 
 def _driver(evidence: Evidence) -> Iterator[Finding]:
@@ -531,12 +578,8 @@ def _host_majorities(evidence: Evidence) -> Iterator[Finding]:
     """Shards with several voters on one host, and no majority without them. Fewer than three hosts leave no choice."""
     hosts = {node.name: node.row["labels"].get("host") or node.name for node in evidence.observed.nodes.values()}
     exposed: dict[str, list[ShardSeen]] = {}
-    shards = evidence.observed.shards
-    if META_SHARD in evidence.led:  # it has no route, so only its leader describes it
-        names = [one["node"] for one in evidence.led[META_SHARD]["replicas"] if one["role"] == "voter"]
-        shards = [ShardSeen(META_SHARD, "", b"", b"", 0, 0, 0, None, voters=names, learners=[]), *shards]
-    for shard in shards:
-        for host, voters in Counter(hosts.get(name, name) for name in shard.voters).items():
+    for shard in evidence.groups:
+        for host, voters in Counter(hosts.get(name, name) for name in dict.fromkeys(shard.voters)).items():
             if voters > 1 and 2 * voters >= len(shard.voters):
                 exposed.setdefault(host, []).append(shard)
     count = len(set(hosts.values()))
@@ -620,23 +663,31 @@ def _endpoints(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _skipped(evidence: Evidence) -> Iterator[Finding]:
-    """One finding for each cause."""
-    nodes: dict[tuple[tuple[str, ...], str, str], list[str]] = {}
+    """One finding for each cause. It is a warning, so that no script takes it for a check that passed."""
+    nodes: dict[Skipped, list[str]] = {}
     for one in evidence.skipped:
-        nodes.setdefault((one.checks, one.why, one.remedy), []).extend([one.node] if one.node else ())
-    for (checks, why, remedy), names in sorted(nodes.items()):
+        nodes.setdefault(replace(one, node=""), []).extend([one.node] if one.node else ())
+    for cause, names in sorted(nodes.items(), key=lambda item: (item[0].checks, item[0].why)):
         where = f" on {', '.join(sorted(names))}" if names else ""
         yield Finding(
-            check="skipped", level=REMARK, what=f"not checked{where}: {', '.join(checks)}", why=why, next=[remedy]
+            check="skipped",
+            level=REMARK if cause.accepted else WARNING,
+            what=f"not checked{where}: {', '.join(cause.checks)}",
+            why=cause.why,
+            next=[cause.remedy],
         )
 
 
-def _grouped(observed: Observed, shards: Iterable[ShardSeen]) -> list[tuple[tuple[str, ...], list[ShardSeen]]]:
+def _grouped(evidence: Evidence, shards: Iterable[ShardSeen]) -> list[tuple[tuple[str, ...], list[ShardSeen]]]:
     """Group shards by which of their voters are down."""
     groups: dict[tuple[str, ...], list[ShardSeen]] = {}
     for shard in shards:
-        groups.setdefault(tuple(sorted(name for name in shard.voters if not observed.is_up(name))), []).append(shard)
+        groups.setdefault(tuple(sorted({*shard.voters} - {*evidence.live_voters(shard)})), []).append(shard)
     return sorted(groups.items(), key=lambda item: -len(item[1]))
+
+
+def _meta_note(shards: Sequence[ShardSeen]) -> str:
+    return f"; shard {META_SHARD} is the meta group" if any(shard.id == META_SHARD for shard in shards) else ""
 
 
 def _named(shards: Sequence[ShardSeen]) -> str:
@@ -646,9 +697,10 @@ def _named(shards: Sequence[ShardSeen]) -> str:
 # -- output
 
 
-def _show(observed: Observed, findings: Sequence[Finding]) -> None:
+def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
+    observed = evidence.observed
     alive = sum(node.is_up for node in observed.nodes.values())
-    shards = counted(len(observed.shards), "shard")
+    shards = counted(len(evidence.groups), "shard")
     click.echo(f"{alive} of {len(observed.nodes)} nodes alive, {shards}, seen from {observed.endpoint}")
     for finding in findings:
         mark, colour = MARKS[finding.level]
@@ -662,13 +714,11 @@ def _show(observed: Observed, findings: Sequence[Finding]) -> None:
 
 
 def summary(findings: Sequence[Finding]) -> str:
-    """Says that nothing is wrong only if every check ran, and none found a refusal."""
-    wrong = sum(finding.level != REMARK for finding in findings)
-    checks = {finding.check for finding in findings}
-    if "skipped" in checks:
-        return f"{wrong or 'no problems'} found, but some checks were skipped"
+    """Says that no problem was found only if every check ran."""
+    wrong = sum(finding.level != REMARK and finding.check != "skipped" for finding in findings)
+    if any(finding.check == "skipped" for finding in findings):
+        return f"{wrong} found, but some checks were skipped" if wrong else "incomplete: some checks were skipped"
     if wrong:
         return f"{wrong} found"
-    if checks - {"security"}:
-        return "no problems found, apart from the remarks"
-    return click.style("nothing is wrong", fg="green") + (", apart from the security remarks" if checks else "")
+    remarks = ", apart from the remarks" if findings else ""
+    return f"{click.style('no problems found', fg='green')}{remarks}; to compare the replicas' data, run kvctl check"

@@ -60,7 +60,7 @@ def _damaged_everywhere(evidence: Evidence) -> set[int]:
         for one in disk["findings"]
         if one["repair"] == Repair.WAITING and one["file"] == STATE_FILE
     }
-    shards = [shard for shard in evidence.observed.shards if shard.voters]
+    shards = [shard for shard in evidence.groups if shard.voters]
     return {shard.id for shard in shards if all((name, shard.id) in waiting for name in shard.voters)}
 
 
@@ -118,8 +118,7 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
     """
     observed = evidence.observed
     damaged = {name: set(unrepaired_shards(evidence.disk_of(name))) for name in observed.nodes}
-    voters = {shard.id: shard.voters for shard in observed.shards}
-    voters[META_SHARD] = []  # it has no route
+    voters = {shard.id: shard.voters for shard in evidence.groups}
     led, failed = set(), set()
     for name, status in evidence.statuses.items():
         has_witness = any(replica.get("witness") for replica in status.get("shards", ()))
@@ -133,8 +132,6 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
                 failed.add((name, replica["id"]))
             elif replica.get("role") == "leader":
                 led.add(replica["id"])
-            if replica["id"] == META_SHARD and replica.get("role") != "learner":
-                voters[META_SHARD].append(name)
     stopped = {}
     for shard in sorted(set().union(*damaged.values())):
         names = sorted(voters.get(shard, ()))

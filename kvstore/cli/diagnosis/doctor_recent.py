@@ -60,7 +60,8 @@ RULES = (
     ),
     Rule(
         "overload_refusals", "overload_refusals", REMARK, "requests refused with OVERLOADED",
-        "a rate limit, a keyspace's share of watches or buffers, a locked key or a full queue made callers retry",
+        "a rate limit, a keyspace's share of watches or buffers, a locked key, a full queue or a stalled disk made "
+        "callers retry",
         "kvctl top  # load by keyspace",
     ),
     Rule(

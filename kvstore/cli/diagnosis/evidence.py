@@ -1,6 +1,6 @@
 """What `kvctl doctor` gathers from a cluster, and the form of its findings.
 
-Invariant: whatever could not be gathered is in `Evidence.skipped`, with the checks that needed it.
+Invariant: whatever could not be gathered, or only in part, is in `Evidence.skipped`, with the checks that needed it.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.errors import KVError
-from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.versions import SINCE, Feature, order
-from kvstore.cli.diagnosis.observed import Observed, look
+from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import Reached, reach
+from kvstore.cli.render import counted
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
-from kvstore.runs.backlog import Backlog, survey
+from kvstore.recovery.findings import listing
+from kvstore.runs.backlog import QUEUES_MAX, Backlog, survey
 from kvstore.runs.keys import ROOT
 
 GATHER_SECONDS = 5.0
@@ -37,6 +39,7 @@ OF_HEALTH = (
 OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
 OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
+OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "host_majority")
 OF_STATS = ("clock", "stall", "fsync", "disk_slow")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
 OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases", "restore_unfinished")
@@ -58,6 +61,7 @@ class Skipped:
     why: str
     remedy: str = "run kvctl doctor again when the cluster answers"
     node: str = ""  # empty: for the whole cluster
+    accepted: bool = False  # the caller chose to leave it out
 
 
 @dataclass(slots=True)
@@ -67,6 +71,7 @@ class Evidence:
     observed: Observed
     statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
     led: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/shards of each shard's leader
+    meta: Mapping[str, Any] | None = None  # the newest description of the meta group in any GET /v1/shards
     settings: dict[str, Any] = field(default_factory=dict)  # by name; empty where the driver does not answer
     keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
     credentials: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/tokens
@@ -76,6 +81,30 @@ class Evidence:
     own_certificate_seconds: float | None = None  # until --cert-file expires
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
     skipped: list[Skipped] = field(default_factory=list)
+
+    @property
+    def groups(self) -> list[ShardSeen]:
+        """The shards, after the meta group if that is known. It has no route, so only its replicas describe it."""
+        if self.meta is None:
+            return self.observed.shards
+        replicas, epoch = self.meta["replicas"], self.meta["epoch"]
+        voters = [one["node"] for one in replicas if one["role"] == "voter"]
+        learners = [one["node"] for one in replicas if one["role"] != "voter"]
+        leader = self.led.get(META_SHARD, self.meta)["leader"]
+        meta = ShardSeen(META_SHARD, "", b"", b"", epoch["version"], epoch["conf"], 0, leader, voters, learners)
+        meta.trouble = self.observed.trouble_of(meta)
+        return [meta, *self.observed.shards]
+
+    def live_voters(self, shard: ShardSeen) -> list[str]:
+        """A node that has replaced itself counts only once it reports a replica of its own."""
+        live = [name for name in dict.fromkeys(shard.voters) if self.observed.is_up(name)]
+        return [name for name in live if not self.observed.nodes[name].is_refilling or self._votes(name, shard)]
+
+    def _votes(self, name: str, shard: ShardSeen) -> bool:
+        if name not in self.statuses:
+            return name not in shard.learners
+        replicas = self.statuses[name].get("shards", ())
+        return any(one["id"] == shard.id and one["role"] != "learner" and one["applied"] for one in replicas)
 
     def disk_of(self, name: str) -> Mapping[str, Any] | None:
         """The `disk` section of the node's status, or else its summary in the status update. None before 0.5."""
@@ -102,7 +131,8 @@ async def gather(target: Target) -> Evidence:
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
         _own_certificate(Path(target.cert_file), evidence)
-    _note_gaps(evidence)
+    evidence.skipped += gaps(evidence.observed)
+    _note_unread(evidence)
     return evidence
 
 
@@ -144,9 +174,10 @@ async def _runs(target: Target, evidence: Evidence, caller: Mapping[str, Any]) -
         why = f"reading runs requires the grant {target.keyspace}:read:{ROOT.decode()}"
         evidence.skipped.append(Skipped(OF_RUNS, why, "kvctl doctor --token-file FILE  # a token with that grant"))
         return
+    seconds = target.timeout or GATHER_SECONDS
     try:
-        async with asyncio.timeout(target.timeout or GATHER_SECONDS), target.client() as kv:
-            evidence.backlog = await survey(kv)
+        async with asyncio.timeout(2 * seconds), target.client() as kv:
+            evidence.backlog = await survey(kv, seconds=seconds)
     except (KVError, TimeoutError) as error:
         why = f"the runs of keyspace {target.keyspace} cannot be read: {str(error) or 'timed out'}"
         evidence.skipped.append(Skipped(OF_RUNS, why))
@@ -198,11 +229,35 @@ async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
     if shards is None:
         skipped.append(Skipped(OF_SHARDS, reached.why, node=name))
     evidence.led |= {shard["id"]: shard for shard in shards or () if shard["leader"] == name}
+    described = [shard for shard in (evidence.meta, *(shards or ())) if shard and shard["id"] == META_SHARD]
+    evidence.meta = max(described, key=lambda shard: (shard["epoch"]["conf"], shard["term"]), default=None)
 
 
-def _note_gaps(evidence: Evidence) -> None:
+def _note_unread(evidence: Evidence) -> None:
+    """What the answers cover only in part."""
+    skipped, backlog = evidence.skipped, evidence.backlog
+    if evidence.meta is None:
+        skipped.append(Skipped(OF_REPLICAS, "no node that answered has a replica of the meta group"))
+    asked = evidence.statuses.keys() - {one.node for one in skipped if one.checks == OF_SHARDS}
+    if unled := [shard.id for shard in evidence.groups if shard.leader in asked and shard.id not in evidence.led]:
+        skipped.append(Skipped(OF_SHARDS, f"no node answered as the leader of {shards_text(unled)}"))
+    if backlog and backlog.paused.cursor and not backlog.paused.runs:
+        why = f"only the newest runs of keyspace {evidence.keyspace} were read in time"
+        skipped.append(Skipped(("runs_paused",), why, "kvctl doctor --timeout 60"))
+    if backlog and not backlog.all_queues:
+        why = f"only the first {QUEUES_MAX} workflow names and versions in keyspace {evidence.keyspace} were read"
+        skipped.append(Skipped(("runs_unserved", "runs_late"), why, "kvctl workflows list --status pending"))
+    if others := sum(row["name"] != evidence.keyspace and row.get("kind") != "etcd" for row in evidence.keyspaces):
+        why = f"runs are read only in keyspace {evidence.keyspace}, and not in {counted(others, 'other keyspace')}"
+        skipped.append(Skipped(OF_RUNS, why, "kvctl --keyspace NAME doctor", accepted=True))
+
+
+def gaps(observed: Observed) -> list[Skipped]:
     """What the status update lacks."""
-    observed, skipped = evidence.observed, evidence.skipped
+    skipped = []
+    if observed.unrouted:
+        why = f"{observed.endpoint} knows no shard for some keys of keyspace {listing(observed.unrouted)}"
+        skipped.append(Skipped(OF_REPLICAS, why))
     for node in observed.nodes.values():
         if node.row["clock_ms"] is None:
             skipped.append(Skipped(OF_STATS, "no current statistics were received", node=node.name))
@@ -215,6 +270,7 @@ def _note_gaps(evidence: Evidence) -> None:
     if "keyspaces" not in observed.beat:
         why = f"version {observed.hello.get('version')} does not report the keyspaces' load"
         skipped.append(Skipped(("overloaded",), why, "upgrade to 0.4: docs/upgrades.md"))
+    return skipped
 
 
 async def _answers(rest: Rest, endpoint: str) -> bool:

@@ -6,7 +6,7 @@ Invariant: node and shard states are derived as in the dashboard's feed.js.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import count
@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import orjson
 
+from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, is_unavailable
@@ -60,6 +61,12 @@ class NodeSeen:
     replicas: int = 0
     unrepaired: frozenset[int] = frozenset()  # the shards whose replicas here are damaged
 
+    @property
+    def is_refilling(self) -> bool:
+        """Whether it has replaced its former member, whose replicas may still be listed under the same name."""
+        findings = (self.row.get("disk") or {}).get("findings", ())
+        return any(one["shard"] == NO_SHARD and one["repair"] == Repair.REBUILDING for one in findings)
+
 
 @dataclass(slots=True)
 class ShardSeen:
@@ -101,6 +108,7 @@ class Observed:
     shards: list[ShardSeen] = field(default_factory=list)
     events: list[Mapping[str, Any]] = field(default_factory=list)  # the newest first
     series: list[Mapping[str, Any]] = field(default_factory=list)  # SERIES_FIELDS of the last beats, the newest last
+    unrouted: list[str] = field(default_factory=list)  # keyspaces with keys that none of `shards` covers
     version: int = -1
     is_lost: bool = False  # disconnected: this is the last known state
 
@@ -117,6 +125,7 @@ class Observed:
                 self.series[:] = body["series"]
         elif event == "map":
             self.version, self.shards = body["version"], _shards_of(body)
+            self.unrouted = _unrouted(body["keyspaces"].values(), self.shards)
             self._derive()
         elif event == "beat":
             self.beat = body
@@ -131,7 +140,10 @@ class Observed:
     def _derive(self) -> None:
         if not self.beat:
             return
-        self.nodes = {row["name"]: _node_of(row) for row in self.beat["nodes"]}
+        self.nodes = {}
+        for node in map(_node_of, self.beat["nodes"]):
+            if not self.is_up(node.name):  # a replaced member may still be listed beside its successor
+                self.nodes[node.name] = node
         heat = self.beat["heat"]
         is_known = self.beat["version"] == self.version and len(heat["data_bytes"]) == len(self.shards)
         for number, shard in enumerate(self.shards):
@@ -141,7 +153,7 @@ class Observed:
                     heat["reads"][number],
                     heat["writes"][number],
                 )
-            shard.trouble = self._trouble_of(shard)
+            shard.trouble = self.trouble_of(shard)
             if shard.leader is None:
                 shard.reads = shard.writes = 0
             else:
@@ -153,7 +165,7 @@ class Observed:
     def is_up(self, name: str | None) -> bool:
         return name is not None and name in self.nodes and self.nodes[name].is_up
 
-    def _trouble_of(self, shard: ShardSeen) -> Trouble:
+    def trouble_of(self, shard: ShardSeen) -> Trouble:
         up = sum(self.is_up(name) and shard.id not in self.nodes[name].unrepaired for name in shard.voters)
         if not self.is_up(shard.last_leader):
             return Trouble.LEADERLESS
@@ -186,6 +198,14 @@ def _shards_of(body: Mapping[str, Any]) -> list[ShardSeen]:
         )
         for number, keyspace, start, end, version, conf, term, leader, voters, learners in body["shards"]
     ]
+
+
+def _unrouted(keyspaces: Iterable[str], shards: Iterable[ShardSeen]) -> list[str]:
+    reached: dict[str, bytes | None] = dict.fromkeys(keyspaces, b"")  # None: the last key
+    for shard in shards:  # in key order
+        if reached.get(shard.keyspace) == shard.start:
+            reached[shard.keyspace] = shard.end or None
+    return sorted(name for name, key in reached.items() if key is not None)
 
 
 def _node_of(row: Mapping[str, Any]) -> NodeSeen:

@@ -16,7 +16,7 @@ import click
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli.admin.keyspaces import state_of
 from kvstore.cli.diagnosis.doctor import MARKS, diagnose
-from kvstore.cli.diagnosis.evidence import REMARK, Evidence, Finding
+from kvstore.cli.diagnosis.evidence import REMARK, Evidence, Finding, gaps
 from kvstore.cli.diagnosis.observed import TROUBLES, Observed, ShardSeen, Trouble, look, watch
 from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json
 from kvstore.cli.target import Target, kvctl_command
@@ -90,6 +90,7 @@ def _document(observed: Observed) -> dict[str, Any]:
     return {
         **{name: value for name, value in observed.beat.items() if name not in ("heat", "events")},
         "seen_from": observed.hello.get("node"),
+        "incomplete_keyspaces": observed.unrouted,
         "shards": [
             {
                 "id": shard.id,
@@ -139,7 +140,7 @@ def picture(observed: Observed, *, rows: int, columns: int) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
-    found = [] if observed.is_lost else diagnose(Evidence(observed))
+    found = [] if observed.is_lost else diagnose(Evidence(observed, skipped=gaps(observed)))
     head = [
         verdict(observed, found),
         *_findings(found, max(FINDINGS_MIN, rows // 4)),
@@ -168,12 +169,13 @@ def verdict(observed: Observed, found: Sequence[Finding]) -> Text:
     alive = sum(node.is_up for node in nodes)
     if observed.is_lost:
         text, style = f"no connection to {observed.endpoint}; retrying. Showing the last known state.", "bold red"
-    elif worst >= Trouble.NO_QUORUM or any(node.row["disk_full"] for node in nodes):
+    elif worst >= Trouble.NO_QUORUM or observed.unrouted or any(node.row["disk_full"] for node in nodes):
         text, style = "some shards are unavailable or a disk is full", "bold red"
     elif any(node.level != "good" for node in nodes) or any(finding.level != REMARK for finding in found):
         text, style = "all shards are available, with warnings", "bold yellow"
     else:
-        text = f"healthy: {counted(alive, 'node')} alive, {counted(len(observed.shards), 'shard')} available"
+        text = f"{counted(alive, 'node')} alive, {counted(len(observed.shards), 'shard')} available"
+        text += "; kvctl doctor checks the rest"
         style = "bold green"
     return Text(f"● {text}", style, no_wrap=True, overflow="ellipsis")
 

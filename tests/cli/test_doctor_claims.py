@@ -1,0 +1,171 @@
+"""doctor, top, status and check claim only what they have checked, and blame only what is at fault."""
+
+import asyncio
+
+import orjson
+import pytest
+
+from kvstore.admin.replacement import ReplacementAdmin
+from kvstore.admin.status import NodeStatus
+from kvstore.base.damage import NO_SHARD
+from kvstore.cli.diagnosis import check
+from kvstore.cli.diagnosis import evidence as gathering
+from kvstore.cli.diagnosis.doctor import diagnose
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
+from kvstore.meta.replacement import Verdict
+from kvstore.runs.backlog import Backlog
+from kvstore.runs.views import RunPage
+from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
+from tests.api.sample_cluster import SampleCluster
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
+from tests.cli.test_check import settled
+from tests.cli.test_doctor import checks, evidence, meta_on, observe, send, shown
+from tests.cli.test_doctor_damage import damage, disk
+from tests.cli.test_heavy_keyspaces import row
+from tests.node.test_membership import QUICK
+from tests.node.test_replacement import lose, replicated
+
+
+def said(found, name):
+    return [one.what for one in diagnose(found) if one.check == name]
+
+
+def with_meta(*voters, nodes=5, down=()):
+    """The only other shard is on nodes that are up."""
+    cluster = SampleCluster(nodes=nodes, shards=1)
+    cluster.routes = [cluster._placed(cluster.routes[0], ["n1", "n2", "n3"], "n1")]
+    for name in down:
+        cluster.kill(name)
+    found = evidence(cluster)
+    found.meta = meta_on(*voters)
+    return found
+
+
+def test_the_meta_group_is_counted():
+    assert checks(with_meta("n1", "n2", "n3", nodes=4)) == []
+    assert said(with_meta("n1", "n2", "n3"), "under_replicated") == ["shard 1 has too few live replicas"]
+    found = with_meta("n1", "n2", "n4", nodes=4, down=["n4"])
+    assert checks(found) == [("node_down", BAD), ("under_replicated", WARNING)]
+    assert diagnose(found)[0].why.startswith("it holds 1 replica;")
+    found = with_meta("n1", "n4", "n5", down=["n4", "n5"])
+    assert said(found, "no_quorum") == ["shard 1 can't be read or written: no quorum"]
+    found = with_meta("n4", "n1", "n2", nodes=4, down=["n4"])
+    assert said(found, "no_leader") == ["shard 1 has no leader, though a majority is up"]
+
+
+def test_a_meta_voter_that_is_down_counts_beside_a_damaged_one():
+    found = with_meta("n1", "n2", "n4", nodes=4, down=["n4"])
+    found.statuses = {"n2": {"shards": [], "disk": disk(damage("waiting", 1))}}
+    assert said(found, "damaged_quorum") == ["shard 1 can't be read or written: damaged on n2, and down on n4"]
+
+
+def test_what_was_read_in_part_is_skipped():
+    def skipped(**changes):
+        found = with_meta("n1", "n2", "n3", nodes=3)
+        found.statuses, found.led = {"n1": {}}, {1: found.meta, 2: {}}
+        for name, value in changes.items():
+            setattr(found, name, value)
+        gathering._note_unread(found)
+        return [(one.checks[0], one.accepted) for one in found.skipped]
+
+    whole = Backlog(RunPage([], None), [], frozenset(), True)
+    assert skipped(backlog=whole, keyspaces=[{"name": "default"}, {"name": "k8s", "kind": "etcd"}]) == []
+    assert skipped(meta=None) == [("no_quorum", False)]
+    assert skipped(led={}) == [("lagging", False)]
+    assert skipped(backlog=whole._replace(paused=RunPage([], "more"))) == [("runs_paused", False)]
+    assert skipped(backlog=whole._replace(all_queues=False)) == [("runs_unserved", False)]
+    assert skipped(keyspaces=[{"name": "shop"}]) == [("runs_paused", True)]
+
+
+def test_keys_without_a_route_are_not_called_available():
+    cluster = SampleCluster(shards=3)
+    del cluster.routes[1]
+    lines = shown(observe(cluster))
+    assert lines[0].startswith("● some shards are unavailable")
+    assert "not checked: no_quorum" in lines[1]
+
+
+def test_no_tenant_is_blamed_for_work_that_the_cluster_cannot_do():
+    found = evidence(keyspaces=[row("default", 50, 40)])
+    assert "the heaviest keyspace is default" in said(found, "overloaded")[0]
+    found.observed.nodes["n2"].row["disk_slow"] = True
+    assert said(found, "overloaded") == ["work is being shed while the disk of n2 is stalled"]
+    assert not any("--rate-limit" in step for one in diagnose(found) for step in one.next)
+    cluster = SampleCluster(nodes=3, shards=1)
+    cluster.kill(cluster.routes[0].leader, heal=False)
+    found = evidence(cluster, keyspaces=[row("default", 50, 40)])
+    assert said(found, "overloaded") == ["work is being shed while there is no leader of shard 2"]
+    found = evidence(keyspaces=[row("default", 0, 40)])
+    assert said(found, "overloaded") == ["work is being shed while none is being served"]
+
+
+def test_a_replaced_member_does_not_stand_for_its_successor():
+    found = with_meta("n1", "n2", "n3", nodes=3)
+    beat = found.observed.beat
+    *others, successor = beat["nodes"]
+    successor = {**successor, "disk": disk(damage("rebuilding", NO_SHARD))}
+    send(found.observed, "beat", {**beat, "nodes": [*others, successor, {**successor, "state": "dead"}]})
+    found.statuses = {"n3": {"shards": [{"id": 1, "role": "follower", "applied": 9, "commit": 9}]}}
+    assert said(found, "node_down") == []
+    assert said(found, "under_replicated") == ["shard 2 has too few live replicas"]
+
+
+@pytest.mark.slow
+async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
+    asked = []
+
+    async def not_yet(*_):
+        asked.append(True)
+        return Verdict(obstacle="the test says so")
+
+    async with LocalCluster(nodes=3, **QUICK) as cluster:
+        await replicated(cluster)
+        ctl = Kvctl(cluster.address("n1"))
+        await lose(cluster, "n3")
+        with monkeypatch.context() as patch:
+            patch.setattr(ReplacementAdmin, "_judge", not_yet)
+            starting = asyncio.create_task(cluster.start("n3"))
+            await until(lambda: asked)
+            found = orjson.loads((await asyncio.to_thread(ctl, "doctor", "-o", "json", exit_code=1)).stdout)
+            table = (await asyncio.to_thread(ctl, "status")).stdout
+        await starting
+    assert [one["check"] for one in found if one["check"] in ("node_down", "node_replacing")] == ["node_replacing"]
+    assert ["n3", "replacing"] in [line.split()[:2] for line in table.splitlines()]
+
+
+def test_a_skipped_check_fails_the_command_unless_it_is_allowed(monkeypatch):
+    async def gather(_):
+        found = evidence()
+        found.skipped.append(Skipped(("credential",), "it needs the admin role"))
+        return found
+
+    monkeypatch.setattr("kvstore.cli.diagnosis.doctor.gather", gather)
+    ctl = Kvctl("http://127.0.0.1:1")
+    assert "no problems" not in ctl("doctor", exit_code=1).stdout + ctl("doctor", "--allow-skipped").stdout
+    assert [one["level"] for one in ctl.json("doctor", "--allow-skipped")] == [REMARK]
+
+
+@pytest.mark.slow
+def test_check_covers_new_shards_and_reports_unknown_ones(monkeypatch):
+    check_one = check._check
+
+    async def split_afterwards(rest, shard, **options):
+        report = await check_one(rest, shard, **options)
+        if shard == 2:
+            await asyncio.to_thread(on_loop, cluster, lambda local: local.nodes["n1"].admin.split(2, b"m"))
+
+            async def routed():
+                return len((await rest.get("/v1/routes"))["shards"]) == 2
+
+            await until(routed)
+        return report
+
+    with three_nodes() as cluster:
+        ctl = Kvctl(endpoints_of(cluster))
+        on_loop(cluster, settled)
+        monkeypatch.setattr(check, "_check", split_afterwards)
+        monkeypatch.setattr(NodeStatus, "_incomplete_keyspaces", lambda _: ["lost"])
+        reports = orjson.loads(ctl("check", "-o", "json", exit_code=1).stdout)
+    assert len({one["shard"] for one in reports[:-1]}) == 3
+    assert (reports[-1]["shard"], reports[-1]["status"]) == (None, "incomplete")
