@@ -579,6 +579,11 @@ class RawNode:
             and core.can_campaign
         )
 
+    @property
+    def overdue_ticks(self) -> int:
+        """For how long a due campaign has been postponed; negative until one is due."""
+        return self._core.election_elapsed - self._core.election_timeout
+
     def has_quorum_without(self, absent: Collection[int]) -> bool:
         """Whether the other members are a quorum."""
         tracker = self._core.tracker

@@ -107,7 +107,7 @@ class ArchiveAdmin:
 
     def _rows(self, meta: ShardState) -> list[dict[str, Any]]:
         names = {number: name for name, number in self._numbers().items()}
-        now_ms = self._environment.clock.wall_ms()
+        now_ms = self._environment.cluster_time.clock.wall_ms()
         return [describe(location, record, names, now_ms) for location, record in read_archives(meta).items()]
 
     def _local_rows(self) -> list[dict[str, Any]]:
@@ -146,7 +146,8 @@ class ArchiveAdmin:
             old = records.get(report.location)
             if old is None and len(records) >= ARCHIVES_MAX:
                 raise Conflict(f"{ARCHIVES_MAX} archives are monitored already; remove one with kvctl archive forget")
-            record = updated(old, report, set(self._numbers().values()), self._environment.clock.wall_ms())
+            now_ms = self._environment.cluster_time.clock.wall_ms()
+            record = updated(old, report, set(self._numbers().values()), now_ms)
             if record is not None:
                 await self._node.write_meta(Put(0, archive_key(report.location), msgspec.msgpack.encode(record)))
             for location, other in records.items():  # the follower may know that archive by another name
@@ -163,7 +164,7 @@ class ArchiveAdmin:
             ancestors = list(dict.fromkeys([*read_ancestors(self._meta()), *restored.clusters]))[-ANCESTORS_MAX:]
             await self._node.write_meta(Put(0, ANCESTORS_KEY, msgspec.msgpack.encode(ancestors)))
             if restored.archive is not None and not read_archives(self._meta()):
-                record = awaiting_follower(self._numbers().values(), self._environment.clock.wall_ms())
+                record = awaiting_follower(self._numbers().values(), self._environment.cluster_time.clock.wall_ms())
                 await self._node.write_meta(Put(0, archive_key(restored.archive), msgspec.msgpack.encode(record)))
 
     async def _set_restoring_here(self, *, name: str, restoring: bool) -> None:

@@ -65,7 +65,7 @@ class CredentialAdmin:
         self._require_authentication()
         await self._refresh()
         token = None if new.certificate else _new_token()
-        now_ms = self._environment.clock.wall_ms()
+        now_ms = self._environment.cluster_time.clock.wall_ms()
         entry = CredentialEntry(
             name=new.name,
             grants=tuple(dict.fromkeys(new.grants)),
@@ -89,7 +89,7 @@ class CredentialAdmin:
         self._require_authentication()
         current = edits.find(await self._refresh(), name)
         self._require_expiry_support()
-        expires_ms = _time_after(self._environment.clock.wall_ms(), expires_seconds)
+        expires_ms = _time_after(self._environment.cluster_time.clock.wall_ms(), expires_seconds)
         return await self._commit(
             calls.set_credential_expiry(name=name, created_ms=current.created_ms, expires_ms=expires_ms)
         )
@@ -100,7 +100,7 @@ class CredentialAdmin:
         """A token that has already expired gets no grace period."""
         self._require_authentication()
         current = edits.find(await self._refresh(), name)
-        now_ms = self._environment.clock.wall_ms()
+        now_ms = self._environment.cluster_time.clock.wall_ms()
         if not current.token_hash:
             raise Conflict(f"credential {name} has no token; issue a new client certificate instead")
         expired = 0 < current.expires_ms <= now_ms
@@ -188,7 +188,7 @@ class CredentialAdmin:
 
     def _describe(self, credential: Credential) -> dict[str, Any]:
         """The public fields: never a hash."""
-        now_ms = self._environment.clock.wall_ms()
+        now_ms = self._environment.cluster_time.clock.wall_ms()
         return {
             "name": credential.name,
             "role": credential.role,

@@ -249,7 +249,9 @@ class Observation:
             "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
             "disk_full": environment.disk_full,
-            "disk_slow": environment.disk_slow,
+            "disk_slow": environment.health.record.is_stalled,
+            "health": environment.health.record.describe(),
+            "unreachable": environment.health.record.unreachable,
             "disk": self.disk.summary(),
         }
 

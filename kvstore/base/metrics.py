@@ -188,6 +188,8 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_storage_bytes": ("kind", "Sizes on disk: log_file, log_used, state_file, state_used, ..."),
     "kvstore_disk_bytes": ("kind", "The data directory's file system: free, size."),
     "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
+    "kvstore_unhealthy": ("reason", "1 for each reason in the node's health record."),
+    "kvstore_probation_seconds": ("", "How much longer the node must stay healthy before it gets leaders again."),
     "kvstore_disk_findings": (
         "file,repair",
         "Damaged replicas and files that are unrepaired, or were repaired in the last 3 days. Survives restarts.",

@@ -24,6 +24,7 @@ import msgspec
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.health import Severity
 from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, BULK_READ_SHARE, SLICE_SECONDS
 from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
@@ -100,7 +101,7 @@ class HostCore:
         self.frozen: dict[int, Replica] = {}  # merge sources, by group
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
         config = environment.config
-        election_ticks = election_ticks_of(config)
+        self._election_ticks = election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks)
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
@@ -191,10 +192,21 @@ class HostCore:
             self.mark(replica)  # its last timer has ended, so it can leave the awake set
 
     def _may_campaign(self, replica: Replica) -> bool:
-        """Whether a timed-out replica may campaign now. That is pointless without a quorum of live nodes."""
+        """Whether a timed-out replica may campaign now. That is pointless without a quorum of live nodes.
+
+        A healthier voter gets one more election timeout to win.
+        """
         if not self.hibernation.sees_quorum(replica):
             return False
+        if replica.raw.overdue_ticks < self._election_ticks and self._has_healthier_voter(replica):
+            return False
         return self.campaign_limiter.may_begin(replica.group, goes_first=self._rank(replica, NO_REPLICA) == 0)
+
+    def _has_healthier_voter(self, replica: Replica) -> bool:
+        health = self.environment.health
+        own = health.record.severity
+        nodes = (replica.node_of.get(voter, "") for voter in replica.raw.voter_peers)
+        return own > Severity.HEALTHY and any(node in health.peers and health.severity_of(node) < own for node in nodes)
 
     def _settle_stopped(self) -> None:
         """Handle replicas that stopped since the last tick, including outside an iteration, as during a read."""
@@ -315,7 +327,8 @@ class HostCore:
         return orphans
 
     def _rank(self, replica: Replica, lost_id: int) -> int:
-        """How many surviving voters campaign before this one. The order rotates with the group id."""
+        """How many surviving voters campaign before this one. The order rotates with the group id, and puts this one
+        last if another is healthier."""
         conf = replica.raw.conf_state
         own = replica.replica_id
         left = [
@@ -323,7 +336,9 @@ class HostCore:
             for voter in sorted({*conf.voters, *conf.voters_outgoing})
             if voter == own or (voter != lost_id and self.liveness.is_alive(replica.node_of.get(voter, "")))
         ]
-        return (left.index(own) - replica.group) % len(left) if own in left else len(left)
+        if own not in left or self._has_healthier_voter(replica):
+            return len(left)
+        return (left.index(own) - replica.group) % len(left)
 
     def start_campaign(self, campaign: Campaign) -> bool:
         """Start a scheduled campaign if it is still needed. Return whether it started."""

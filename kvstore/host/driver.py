@@ -20,18 +20,19 @@ from functools import partial
 from typing import Protocol
 
 from kvstore.base.errors import NotLeader, Unavailable
+from kvstore.base.health import Vitals
 from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
 from kvstore.host.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import PERIOD_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
+from kvstore.host.health import HealthMonitor
 from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
 from kvstore.host.reads.rounds import ASK_ALL_MS
 from kvstore.host.repair import Repairs
-from kvstore.host.slow_disk import SlowDisk
 from kvstore.host.snapshots import Snapshots
 from kvstore.host.version_evidence import learn_from_entries
 from kvstore.replica.environment import Environment
@@ -62,6 +63,9 @@ class HostObserver(Protocol):
     def on_peers_change(self) -> None:
         """The peer set has gained a node."""
 
+    def on_health_change(self) -> None:
+        """The severity of the node's health record has changed."""
+
 
 class HostDriver:
     """Runs a HostCore on the current event loop. It is the node's PeerHandler."""
@@ -73,7 +77,7 @@ class HostDriver:
         self.flusher = Flusher(self.core, environment, self.lifecycle.merge_apply)
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
-        self._slow_disk = SlowDisk(self.core, environment)
+        self.health = HealthMonitor(self.core, self.flusher, self._send_vitals, self._on_health_change)
         self.repairs = Repairs(self.core, self.lifecycle, on_fatal)
         self.on_fatal = on_fatal
         self._observer: HostObserver | None = None
@@ -121,7 +125,8 @@ class HostDriver:
         self.schedule_iteration()
 
     async def hand_over(self) -> None:
-        """Transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
+        """Before a stop: transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
+        self.health.announce_stop()
         handed: list[Replica] = []
         for replica in list(self.core.replicas.values()):
             gone = [peer for peer, node in replica.node_of.items() if self.core.liveness.is_gone(node)]
@@ -393,6 +398,14 @@ class HostDriver:
             else:
                 metrics.raft_messages_dropped += len(messages)
 
+    def _send_vitals(self, node: str, vitals: Vitals) -> None:
+        if self._transport is not None:
+            self._transport.send_vitals(node, vitals)
+
+    def _on_health_change(self) -> None:
+        if self._observer is not None:
+            self._observer.on_health_change()
+
     def _admit_strangers(self) -> None:
         strangers, self.core.strangers = self.core.strangers, []
         for node, envelope in strangers:
@@ -438,8 +451,8 @@ class HostDriver:
             if self._transport is not None:
                 self.core.excuse_delayed(self._transport.delays)
             silent = self.core.tick(now_ms, heard)
+            self.health.tick(now_ms)
             self.flusher.tick(now_ms)
-            self._slow_disk.tick(now_ms)
             self.repairs.tick(now_ms)
             self.purge.tick(now_ms)
             self._destroy_removed(now_ms)
@@ -477,6 +490,10 @@ class HostDriver:
             )
             replica.on_removed()
             self.mark(replica)
+
+    def on_vitals(self, node: str, vitals: Vitals) -> None:
+        if not self._closed:
+            self.health.on_vitals(node, vitals)
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
         logger.info("connected with %s", self.environment.name_of(node))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.base.health import Ailment
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
 from kvstore.state.locks import Locks
@@ -57,6 +58,9 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     environment = host.environment
     metrics.add_gauge("kvstore_clock_seconds", lambda: {"": environment.clock.wall_ms() / 1_000})
     metrics.add_gauge("kvstore_disk_full", lambda: {"": environment.disk_full})
+    health = environment.health
+    metrics.add_gauge("kvstore_unhealthy", lambda: {kind: kind in health.record.ailments for kind in Ailment})
+    metrics.add_gauge("kvstore_probation_seconds", lambda: {"": health.record.probation_ms / 1_000})
 
 
 def _locks(host: HostDriver) -> list[Locks]:

@@ -9,6 +9,7 @@ Invariant: `nodes` includes every node in a local descriptor, learners too, and 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Protocol
 
 from kvstore.base.shards import ShardDescriptor
@@ -30,6 +31,11 @@ class PeerSet:
         self._seen: dict[int, ShardDescriptor] = {}  # by group
         self._groups: Counter[str] = Counter()  # node -> number of shared groups, if positive
         self._former: dict[str, int] = {}  # node -> when it stopped sharing a group, boot clock
+
+    @property
+    def current(self) -> Collection[str]:
+        """The nodes that share a group now."""
+        return self._groups.keys()
 
     def settle(self, group: int, state: Described | None, now_ms: int) -> None:
         """Update the set from the group's current descriptor."""

@@ -45,7 +45,6 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
 from kvstore.node.credentials import Credentials
-from kvstore.node.full_disk import watch_disk
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.health_file import add_rewrites, load_health
@@ -91,6 +90,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STABLE_SECONDS = 60.0  # a process that is killed later than this is not part of a crash loop
+SPACE_POLL_SECONDS = 1.0
 
 
 class Node:
@@ -112,6 +112,7 @@ class Node:
         self._listener = listener
         self._datagrams = datagrams
         self.clock = clock or SystemClock()
+        self._cluster_clock = self.clock  # corrected by the peers, once the node has any
         self.rng = rng or random.SystemRandom()
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.metrics = Metrics(node=config.name)
@@ -230,6 +231,7 @@ class Node:
         self._stores = stores = self.open_stores()
         self._identity = stored = StoredIdentity(self.config, stores, self._members, self.rng)
         environment = self._make_environment(stores, stored)
+        self._cluster_clock = environment.cluster_time.clock
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
         transport = self.make_transport()
@@ -368,7 +370,7 @@ class Node:
             self._spawn(self.etcd.urls.run(), "etcd-urls")
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores, scrubber: Scrubber) -> None:
-        self._spawn(watch_disk(self.host, environment, stores, self.admin.backups), "disk-watch")
+        self._spawn(self._watch_space(stores), "disk-watch")
         self._spawn(scrubber.run(), "scrub")
         self._spawn(scrubber.watch_writers(), "writer-watch")
         self.exits.callback(asyncio.get_running_loop().call_later(STABLE_SECONDS, stores.on_stable).cancel)
@@ -378,6 +380,12 @@ class Node:
             self._spawn(defragmenter.run(), "defrag")
         if stores.file_watch is not None:
             self._spawn(stores.file_watch.run(environment.disk_health), "file-watch")
+
+    async def _watch_space(self, stores: NodeStores) -> None:
+        while True:
+            self.host.health.on_space(full=stores.is_full())
+            self.admin.backups.protect_disk(stores.room_bytes())
+            await asyncio.sleep(SPACE_POLL_SECONDS)
 
     # -- I/O components, which the simulation replaces
 
@@ -441,7 +449,7 @@ class Node:
 
     def make_peers(self) -> PeerClient:
         secrets, scale = self._credentials.secrets, self.config.timeout_scale
-        return PeerClient(secrets=secrets, clock=self.clock, dialer=self._dialer, timeout_scale=scale)
+        return PeerClient(secrets=secrets, clock=self._cluster_clock, dialer=self._dialer, timeout_scale=scale)
 
     def make_transport(self) -> NodeTransport:
         return WebSocketTransport(
@@ -456,7 +464,7 @@ class Node:
         return NodeHttp(
             self.config,
             listener,
-            self.clock,
+            self._cluster_clock,
             self.metrics,
             founding_state=self.founding_state,
             tls=self.tls,
@@ -521,7 +529,7 @@ class Node:
         policy = PolicyCache(stores.policy_file, self._identity.current.cluster, repairs=True)
         for file in policy.damaged:
             environment.disk_health.add(file, NO_SHARD, "the checksum does not match", Repair.REWRITTEN)
-        self._authenticator = Authenticator(self.config, policy, self.clock, self.metrics)
+        self._authenticator = Authenticator(self.config, policy, self._cluster_clock, self.metrics)
         self._credentials.attach(self._authenticator)
         forwarder = self.make_forwarder()
         self.exits.push_async_callback(forwarder.close)

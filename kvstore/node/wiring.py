@@ -47,6 +47,9 @@ class NodeEvents:
     def on_peers_change(self) -> None:
         self.coordinator.connect()
 
+    def on_health_change(self) -> None:
+        self.placement.wake()
+
     def on_members(self) -> None:
         self.shard_map.on_members()
 

@@ -111,7 +111,8 @@ class PlacementDriver:
         self._decide_at = 0.0  # on `clock`
         self._reported_at: dict[str, float] = {}  # time of the last report, for nodes that have sent a full one
         self._leaderless: dict[str, tuple[int, ...]] = {}  # node -> shards whose replica there has no leader
-        self._disks: dict[str, dict[str, Any]] = {}  # node -> fields of NodeView, as it reported
+        self._conditions: dict[str, dict[str, Any]] = {}  # node -> fields of NodeView, as it reported
+        self._recovering: dict[str, bool] = {}  # by node, likewise
         self._ranks: dict[int, tuple[int, int, int]] = {}  # shard -> (version, term, conf) as observed
         self._split_retry_bytes: dict[int, int] = {}  # unsplittable shard -> size at which to retry
         self._drains: dict[str, DrainPace] = {}  # by node
@@ -138,13 +139,13 @@ class PlacementDriver:
             self.view.stopped[report.node] = frozenset(report.stopped)
         else:
             self.view.stopped.pop(report.node, None)
-        self._disks[report.node] = {
+        self._conditions[report.node] = {
             "capacity_bytes": report.capacity_bytes,
             "used_bytes": _rounded(report.used_bytes),
-            "disk_full": report.disk_full,
-            "disk_slow": report.disk_slow,
-            "disk_damaged": report.disk_damaged,
+            "reusable_bytes": _rounded(report.reusable_bytes),
+            "ailments": report.ailments,
         }
+        self._recovering[report.node] = report.health is not None and report.health.probation_ms > 0
         for shard, term in report.given_up:
             self._on_leader_lost(shard, term, report.node)
         if report.full:
@@ -213,7 +214,12 @@ class PlacementDriver:
         self._split_retry_bytes.pop(shard, None)
 
     def _observe_nodes(
-        self, members: Collection[MemberRecord], removed: Collection[str], desired: DesiredState, down: Down
+        self,
+        members: Collection[MemberRecord],
+        removed: Collection[str],
+        desired: DesiredState,
+        down: Down,
+        dropped_out: Callable[[str], bool],
     ) -> None:
         view = self.view
         view.set_rules(desired.thresholds, desired.factors, desired.automatic)
@@ -231,8 +237,9 @@ class PlacementDriver:
                     health=Health.UP if downtime is None else Health.DOWN,
                     down_since=_since(before, view.now, downtime),
                     draining=record.node in draining,
+                    recovering=self._recovering.get(record.node, False) or dropped_out(record.node),
                     silent=view.now - self._reported_at.get(record.node, float("-inf")) > SILENT_SECONDS,
-                    **self._disks.get(record.node, {}),
+                    **self._conditions.get(record.node, {}),
                 )
             )
         for node in removed:
@@ -274,13 +281,14 @@ class PlacementDriver:
         desired: DesiredState,
         down: Down,
         keyspaces: Collection[KeyspaceRecord] = (),
+        dropped_out: Callable[[str], bool] = lambda node: False,
     ) -> None:
         """Update the view, schedule and execute. `down` maps a node id to its downtime in seconds, or None if it is
-        up."""
+        up. `dropped_out` tells of a node that has just returned, and whose last report is from before."""
         if self._fatal_error is not None:
             raise self._fatal_error
         self.view.now = now
-        self._observe_nodes(members, removed, desired, down)
+        self._observe_nodes(members, removed, desired, down, dropped_out)
         self._iterate()
         if now >= self._save_at and (self._saving is None or self._saving.done()):
             self._save_at = now + SAVE_SECONDS

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from kvstore.base.errors import Invalid
+from kvstore.base.health import Ailment, HealthRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_leaderless
 from kvstore.replica.replica import Replica
@@ -60,7 +61,14 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     disk_slow: bool = False  # the node transfers its leaders away
     leaderless: tuple[int, ...] = ()  # shards whose local replica has no leader, which may otherwise go unreported
     stopped: tuple[int, ...] = ()  # shards whose local replica has failed
-    disk_damaged: bool = False  # the node transfers the leaders of its damaged replicas away
+    health: HealthRecord | None = None  # before 0.5.0, `disk_full` and `disk_slow` are all that a node tells
+    reusable_bytes: int = 0  # of `used_bytes`: free pages inside the state file
+
+    @property
+    def ailments(self) -> tuple[str, ...]:
+        if self.health is not None:
+            return self.health.ailments
+        return (Ailment.DISK_FULL,) * self.disk_full + (Ailment.SLOW_LOG,) * self.disk_slow
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -178,17 +186,15 @@ class Reporter:
         replicas: dict[int, Replica],
         space: Callable[[], tuple[int, int]],
         *,
-        disk_full: Callable[[], bool] = lambda: False,
-        disk_slow: Callable[[], bool] = lambda: False,
-        disk_damaged: Callable[[], bool] = lambda: False,
+        health: Callable[[], HealthRecord] = HealthRecord,
+        reusable_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`replicas`: the host's replicas by group id. `space` returns the disk's (free, total) bytes."""
         self._node = node
         self._replicas = replicas
         self._space = space
-        self._disk_full = disk_full
-        self._disk_slow = disk_slow
-        self._disk_damaged = disk_damaged
+        self._health = health
+        self._reusable_bytes = reusable_bytes
         self._meters: dict[int, _Meter] = {}  # of the shards that are led here
         self._full = True
 
@@ -233,7 +239,7 @@ class Reporter:
                 meter.reported = report
                 changed.append(report)
         given_up = tuple((group, meter.reported.term) for group, meter in before.items() if meter.reported is not None)
-        free, total = self._space()
+        (free, total), health = self._space(), self._health()
         return NodeReport(
             self._node,
             full,
@@ -241,11 +247,12 @@ class Reporter:
             total - free,
             tuple(changed),
             given_up,
-            disk_full=self._disk_full(),
-            disk_slow=self._disk_slow(),
+            disk_full=Ailment.DISK_FULL in health.ailments,
+            disk_slow=health.is_stalled,
             leaderless=tuple(leaderless[:NAMED_MAX]),
             stopped=tuple(stopped[:NAMED_MAX]),
-            disk_damaged=self._disk_damaged(),
+            health=health,
+            reusable_bytes=self._reusable_bytes(),
         )
 
 

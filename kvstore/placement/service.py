@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.base.damage import Repair
 from kvstore.base.errors import KVError, NotLeader
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
@@ -70,9 +69,8 @@ class PlacementService:
             environment.node,
             host.core.replicas,
             space,
-            disk_full=lambda: environment.disk_full,
-            disk_slow=lambda: environment.disk_slow,
-            disk_damaged=lambda: any(one.repair == Repair.WAITING for one in environment.disk_health.findings),
+            health=lambda: environment.health.record,
+            reusable_bytes=lambda: environment.state_store.sizes()["reclaimable_bytes"],
         )
         self._replica_gc = ReplicaCollector(host.core.replicas)
         self._changed = asyncio.Event()
@@ -164,6 +162,7 @@ class PlacementService:
             desired=self._supported(self.desired()),
             keyspaces=self._keyspaces(),
             down=lambda node: None if self._gossip.alive(node) else downtimes.get(node, 0.0),
+            dropped_out=self._host.health.has_seen_drop_out,
         )
 
     def down_now(self) -> list[str]:
@@ -217,7 +216,7 @@ class PlacementService:
         return self._reporter.loads()
 
     def wake(self) -> None:
-        """Send the next report early, after a change of leader or membership."""
+        """Send the next report early, after a change of leader, membership or health."""
         self._changed.set()
 
     async def report(self) -> None:

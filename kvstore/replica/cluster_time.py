@@ -4,6 +4,9 @@ A replica that leads right after a restart has no recent entry timestamp to boun
 that is an hour fast would expire all results kept for retries, and retried writes would be applied twice. So each node
 sends its wall clock when it connects, and the receiver extrapolates it with CLOCK_BOOTTIME.
 
+Vitals then repeat the clock every second, with a bounded delay (host/health). If most hosts agree by those that the
+local clock is wrong, the node uses their time instead (`corrected`). The nodes of a host share a clock, and so a vote.
+
 The median also lets a write survive a leader change. A retry must keep its `issued_at`, and a leader refuses one that
 is ahead of its own timestamp. So nodes never give clients a time ahead of the median (`for_clients`), and a leader with
 a slow clock advances up to the median when a write needs it (`for_writes`).
@@ -14,7 +17,8 @@ Invariant: the result is correct while more than half of the known clocks are. A
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from kvstore.base.clock import Clock
 from kvstore.base.limits import SESSION_WINDOW_MS
@@ -23,22 +27,66 @@ from kvstore.state.stamp import JUMP_MS
 CLOCKS_MAX = 64
 
 
+class _PeerClock(NamedTuple):
+    ahead_ms: int  # its wall clock minus the local CLOCK_BOOTTIME
+    host: str = ""
+    is_measured: bool = False  # a clock sent on connecting may have been delayed, or been set since
+
+
 class ClusterTime:
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, *, host: str = "") -> None:
+        """`host`: this node's label."""
         self._clock = clock
-        self._ahead_ms: dict[str, int] = {}  # by node: its wall clock minus the local CLOCK_BOOTTIME
+        self._host = host
+        self._peers: dict[str, _PeerClock] = {}  # by node, oldest report first
+        self._ahead_ms: list[int] = []  # of the other hosts
+        self._bounds: tuple[int, int] | None = None  # most hosts are at least this far ahead, and most at most that far
+        self.clock: Clock = _CorrectedClock(clock, self)
+        """For times that other nodes must agree with, such as those of signatures and credentials."""
 
     def on_peer_clock(self, node: str, wall_ms: int) -> None:
-        """Record the wall clock that a peer just sent; 0 if its version does not send one."""
-        self._ahead_ms.pop(node, None)
-        if wall_ms:
-            self._ahead_ms[node] = wall_ms - self._clock.boot_ms()
-        while len(self._ahead_ms) > CLOCKS_MAX:
-            del self._ahead_ms[next(iter(self._ahead_ms))]  # the oldest report
+        """Record the wall clock that a peer sent on connecting; 0 if its version does not send one."""
+        known = self._peers.get(node, _PeerClock(0))
+        self._record(node, _PeerClock(wall_ms - self._clock.boot_ms(), known.host) if wall_ms else None)
+
+    def on_measured(self, node: str, host: str, wall_ms: int) -> None:
+        """Record what a peer's wall clock shows now."""
+        self._record(node, _PeerClock(wall_ms - self._clock.boot_ms(), host, is_measured=True))
+
+    def keep_only(self, nodes: Collection[str]) -> None:
+        """Forget the measured clocks of former peers, which would otherwise vote forever."""
+        for node in [node for node, one in self._peers.items() if one.is_measured and node not in nodes]:
+            self._record(node, None)
+
+    def _record(self, node: str, clock: _PeerClock | None) -> None:
+        self._peers.pop(node, None)
+        if clock is not None:
+            self._peers[node] = clock
+        while len(self._peers) > CLOCKS_MAX:
+            del self._peers[next(iter(self._peers))]
+        hosts = {one.host or name: one for name, one in self._peers.items() if not one.host or one.host != self._host}
+        self._ahead_ms = [one.ahead_ms for one in hosts.values()]
+        measured = sorted([one.ahead_ms for one in hosts.values() if one.is_measured])
+        majority = (len(hosts) + 1) // 2 + 1
+        self._bounds = (measured[-majority], measured[majority - 1]) if len(measured) >= majority else None
+
+    def corrected(self, wall_ms: int, boot_ms: int) -> int:
+        """A reading of the local clock, or the majority's time if that is more than JUMP_MS away."""
+        if self._bounds is None:
+            return wall_ms
+        low, high = self._bounds
+        if wall_ms < boot_ms + low - JUMP_MS:
+            return boot_ms + low
+        return boot_ms + high if wall_ms > boot_ms + high + JUMP_MS else wall_ms
+
+    def offset_ms(self) -> int:
+        """How far the local clock is ahead of the majority's; 0 while it needs no correction."""
+        wall_ms = self._clock.wall_ms()
+        return wall_ms - self.corrected(wall_ms, self._clock.boot_ms())
 
     def wall_ms(self) -> int:
         boot_ms = self._clock.boot_ms()
-        ahead = sorted((self._clock.wall_ms() - boot_ms, *self._ahead_ms.values()))
+        ahead = sorted((self._clock.wall_ms() - boot_ms, *self._ahead_ms))
         return boot_ms + ahead[(len(ahead) - 1) // 2]
 
     def for_first_stamp(self) -> int:
@@ -58,3 +106,18 @@ class ClusterTime:
         if issued_at <= wall_ms + JUMP_MS:
             return wall_ms
         return max(wall_ms, min(issued_at, self.wall_ms()))
+
+
+class _CorrectedClock:
+    def __init__(self, local: Clock, time: ClusterTime) -> None:
+        self._local = local
+        self._time = time
+
+    def wall_ms(self) -> int:
+        return self._time.corrected(self._local.wall_ms(), self._local.boot_ms())
+
+    def boot_ms(self) -> int:
+        return self._local.boot_ms()
+
+    def perf(self) -> float:
+        return self._local.perf()

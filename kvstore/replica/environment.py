@@ -20,6 +20,7 @@ from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.health import NodeHealth
 from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
@@ -140,8 +141,8 @@ class Environment:
     siblings: set[str] = field(default_factory=set)  # nodes with this node's host label; from node/gossip
     keyspace_settings: KeyspaceSettings = field(default_factory=KeyspaceSettings)  # replaced by admin/retention
     deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
-    disk_full: bool = False  # see node/full_disk
-    disk_slow: bool = False  # now or recently; see host/slow_disk
+    health: NodeHealth = field(default_factory=NodeHealth)  # from host/health
+    disk_full: bool = False  # writes are refused; likewise
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
     """A real node starts at the oldest version until the placement driver reports one. The default is this version."""
 
@@ -166,7 +167,7 @@ class Environment:
     def __post_init__(self) -> None:
         self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
-        self.cluster_time = ClusterTime(self.clock)
+        self.cluster_time = ClusterTime(self.clock, host=self.config.labels.get("host", ""))
         self.disk_health = DiskHealth(self.clock.wall_ms)
 
     def attach_routes(self, routes: RouteTable) -> None:

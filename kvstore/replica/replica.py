@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.errors import Code, DamagedRecord, DiskFull
+from kvstore.base.health import Severity
 from kvstore.base.limits import (
     COST_BYTES,
     DEADLINE_MS_MAX,
@@ -394,8 +395,9 @@ class Replica:
     def stamp_now(self) -> int:
         """The timestamp that an entry proposed now would get. Clients derive `issued_at` from it."""
         environment, stamps = self.environment, self.stamps
-        wall_ms = environment.clock.wall_ms() if stamps.is_bounded else environment.cluster_time.for_first_stamp()
-        return stamps.peek(wall_ms, environment.clock.boot_ms())
+        time, boot_ms = environment.cluster_time, environment.clock.boot_ms()
+        wall_ms = time.corrected(environment.clock.wall_ms(), boot_ms) if stamps.is_bounded else time.for_first_stamp()
+        return stamps.peek(wall_ms, boot_ms)
 
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
@@ -433,9 +435,10 @@ class Replica:
             if decoded.write.issued_at > issued_at:
                 issued_at = decoded.write.issued_at
         # Use the cluster's median clock until a recent timestamp bounds the error of the local one.
-        wall_ms = now.wall_ms if stamps.is_bounded else environment.cluster_time.for_first_stamp()
+        time = environment.cluster_time
+        wall_ms = time.corrected(now.wall_ms, now.boot_ms) if stamps.is_bounded else time.for_first_stamp()
         if issued_at > wall_ms:
-            wall_ms = environment.cluster_time.for_writes(wall_ms, issued_at)
+            wall_ms = time.for_writes(wall_ms, issued_at)
         metrics, jumps, shed = environment.metrics, stamps.jumps, proposals.shed
         stamp = stamps.next(wall_ms, now.boot_ms)
         if stamps.jumps != jumps:
@@ -570,12 +573,13 @@ class Replica:
 
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
         """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
-        none. Other hosts come first: the nodes of this one probably share its shutdown or its disk."""
+        none. Other hosts come first: the nodes of this one probably share its shutdown or its disk. Healthier nodes
+        come next."""
         if self.raw.role != _LEADER or not self.runs_raft:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
         peers = [
-            (self.node_of.get(replica_id) not in self.environment.siblings, progress.match, replica_id)
+            (self._fitness(self.node_of.get(replica_id, "")), progress.match, replica_id)
             for replica_id, progress in self.raw.status().progress.items()
             if replica_id in able and progress.is_active
         ]
@@ -587,6 +591,10 @@ class Replica:
         except RaftError:
             return 0
         return target
+
+    def _fitness(self, node: str) -> tuple[bool, bool, int]:
+        severity = self.environment.health.severity_of(node)
+        return severity < Severity.FAILING, node not in self.environment.siblings, -severity
 
 
 def bounded(timeout_ms: int) -> int:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from kvstore.base.health import Vitals
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX
 from kvstore.transport.frames import (
     FRAME_MESSAGES_MAX,
@@ -78,6 +79,7 @@ class PeerConnection:
         self._loop = loop
         self._queue: deque[tuple[int, list[GroupMessage]]] = deque()
         self._removed: list[Removed] = []
+        self._vitals: Vitals | None = None
         self._parts: deque[bytes] = deque()  # the unsent rest of the current frame
         self._assembler = Assembler()
         self._flush_scheduled = False
@@ -133,6 +135,11 @@ class PeerConnection:
         """Send a tombstone notice. Dropped if the queue is full, since the removed replica retries."""
         if self._open and len(self._removed) < self._settings.removed_max:
             self._removed.append(Removed(group, replica_id))
+            self._flush_soon()
+
+    def send_vitals(self, vitals: Vitals) -> None:
+        if self._open:
+            self._vitals, self._beat_due = vitals, True
             self._flush_soon()
 
     def beat(self) -> None:
@@ -219,6 +226,8 @@ class PeerConnection:
             handler.on_messages(self.hello.node, frame.messages)
         for removed in frame.removed:
             handler.on_removed(self.hello.node, removed.group, removed.replica_id)
+        if frame.vitals is not None:
+            handler.on_vitals(self.hello.node, frame.vitals)
 
     def _flush_soon(self) -> None:
         if not self._flush_scheduled:
@@ -251,7 +260,8 @@ class PeerConnection:
         self._sent = self._sent or bool(messages) or bool(removed)
         self._beat_due = False
         self.queued_bytes -= size
-        frame = encode(messages, removed)
+        frame = encode(messages, removed, self._vitals)
+        self._vitals = None
         stats = self._stats
         stats.frames_sent += 1
         stats.bytes_sent += len(frame)

@@ -1,7 +1,8 @@
 """The wire encoding of Raft messages.
 
-A frame is MessagePack [version, messages, removed] and carries many groups. Entries are stored in columns (first index,
-run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each copy a payload once.
+A frame is MessagePack [version, messages, removed, vitals] and carries many groups. Entries are stored in columns
+(first index, run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each copy a
+payload once.
 
 Frames above `PART_BYTES_MAX` are sent in parts, which limits what an unauthenticated peer can make the receiver buffer.
 A part starts with 0xC1, which MessagePack never uses.
@@ -20,6 +21,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from kvstore.base.health import Vitals
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX
 from kvstore.transport.protocol import GroupMessage
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, SnapshotMeta
@@ -63,6 +65,7 @@ class Removed(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Frame:
     messages: list[GroupMessage] = field(default_factory=list)
     removed: list[Removed] = field(default_factory=list)
+    vitals: Vitals | None = None
 
 
 class _WireConf(msgspec.Struct, array_like=True):
@@ -110,6 +113,7 @@ class _WireFrame(msgspec.Struct, array_like=True):
     version: int
     messages: Annotated[list[_WireMessage], msgspec.Meta(max_length=FRAME_MESSAGES_MAX)]
     removed: Annotated[list[Removed], msgspec.Meta(max_length=REMOVED_MAX)] = []
+    vitals: Vitals | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -131,9 +135,10 @@ def message_bytes_max(message: Message) -> int:
     return size
 
 
-def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = ()) -> bytes:
+def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = (), vitals: Vitals | None = None) -> bytes:
     """One frame. The caller keeps the counts and sizes below the limits."""
-    return _encode((FRAME_VERSION, [_encodable(one.group, one.message) for one in messages], removed))
+    frame = (FRAME_VERSION, [_encodable(one.group, one.message) for one in messages], removed)
+    return _encode(frame if vitals is None else (*frame, vitals))
 
 
 def decode(data: bytes) -> Frame:
@@ -148,7 +153,7 @@ def decode(data: bytes) -> Frame:
         raise FrameError(f"unsupported frame version {frame.version}; this node uses {FRAME_VERSION}")
     if len(data) > ENTRIES_MAX and sum([len(wire.payloads) for wire in frame.messages]) > ENTRIES_MAX:
         raise FrameError(f"frame has more than {ENTRIES_MAX} entries")
-    return Frame([GroupMessage(wire.group, _message(wire)) for wire in frame.messages], frame.removed)
+    return Frame([GroupMessage(wire.group, _message(wire)) for wire in frame.messages], frame.removed, frame.vitals)
 
 
 def _why_undecodable(data: bytes, error: Exception) -> str:

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from dataclasses import dataclass
 from functools import partial
 
+from kvstore.base.health import Vitals
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.frames import Removed, decode, encode, message_bytes_max
@@ -243,10 +244,16 @@ class MemoryTransport:
         return True
 
     def send_removed(self, node: str, group: int, replica_id: int) -> None:
+        self._send_frame(node, encode((), (Removed(group, replica_id),)))
+
+    def send_vitals(self, node: str, vitals: Vitals) -> None:
+        self._send_frame(node, encode((), (), vitals))
+
+    def _send_frame(self, node: str, frame: bytes) -> None:
         peer = self._peers.get(node)
         other = peer.end.other if peer is not None and peer.end is not None else None
         if other is not None and not self.network.loses(self.node, node):
-            other.push_frame(encode((), (Removed(group, replica_id),)))
+            other.push_frame(frame)
 
     def connected(self, node: str) -> bool:
         peer = self._peers.get(node)
@@ -300,6 +307,8 @@ class MemoryTransport:
             self._handler.on_messages(end.peer_node, whole.messages)
         for removed in whole.removed:
             self._handler.on_removed(end.peer_node, removed.group, removed.replica_id)
+        if whole.vitals is not None:
+            self._handler.on_vitals(end.peer_node, whole.vitals)
 
     def end_closed(self, end: _End) -> None:
         """The other side closed, or was silent for too long."""

@@ -23,6 +23,7 @@ from typing import Any
 
 from aiohttp import web
 
+from kvstore.base.health import Vitals
 from kvstore.base.tasks import Tasks, report_bug
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
@@ -145,6 +146,11 @@ class WebSocketTransport:
         peer = self._peers.get(node)
         if peer is not None and peer.connection is not None:
             peer.connection.send_removed(group, replica_id)
+
+    def send_vitals(self, node: str, vitals: Vitals) -> None:
+        peer = self._peers.get(node)
+        if peer is not None and peer.connection is not None:
+            peer.connection.send_vitals(vitals)
 
     def connected(self, node: str) -> bool:
         peer = self._peers.get(node)

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from kvstore.base.health import Vitals
 from raft.types import Message
 
 
@@ -45,6 +46,7 @@ class PeerHandler(Protocol):
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
         """The peer says that this replica was removed (its tombstone is higher)."""
 
+    def on_vitals(self, node: str, vitals: Vitals) -> None: ...
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
         """A connection opened; a changed boot id means that the peer restarted.
 
@@ -79,6 +81,9 @@ class PeerTransport(Protocol):
         """
 
     def send_removed(self, node: str, group: int, replica_id: int) -> None: ...
+    def send_vitals(self, node: str, vitals: Vitals) -> None:
+        """Send them with the next frame, in place of any that still wait."""
+
     def connected(self, node: str) -> bool: ...
     def heard(self, node: str) -> int:
         """A counter of traffic from the node, to poll for liveness.

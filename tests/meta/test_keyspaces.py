@@ -36,7 +36,7 @@ NEW = 77
 def test_the_founders(nodes: dict[str, Any], shards: list[str], count: int, chosen: str) -> None:
     view = with_shards(picture(**nodes), *shards)
     if "full" in nodes:
-        view.put_node(replace(view.nodes["f"], disk_full=True))
+        view.put_node(replace(view.nodes["f"], ailments=("disk_full",)))
     assert "".join(sorted(choose_founders(view, count))) == chosen
 
 

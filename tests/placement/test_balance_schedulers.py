@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.health import Ailment
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.operators import Kind
 from kvstore.placement.schedulers.leaders import balance_leaders, leader_bounds
@@ -103,11 +104,11 @@ def test_leaders(nodes: str, shards: list[str], expected: list[int]) -> None:
     assert plans(view, balance_leaders) == []
 
 
-@pytest.mark.parametrize("trouble", ["disk_full", "disk_slow", "disk_damaged"])
-def test_leaderships_go_to_no_node_whose_disk_is_full_slow_or_damaged(trouble: str) -> None:
+@pytest.mark.parametrize("trouble", [{"recovering": True}, *({"ailments": (kind,)} for kind in Ailment)])
+def test_leaderships_go_to_no_node_that_is_unhealthy_or_on_probation(trouble: dict) -> None:
     """It has just handed them over."""
     view = with_shards(picture("abc", rules=WIDE), *["abc"] * 6, reads=900)
-    view.put_node(replace(view.nodes["b"], **{trouble: True}))
+    view.put_node(replace(view.nodes["b"], **trouble))
     assert {plan.placement.leader for plan in [*plans(view, balance_leaders), *plans(view, balance_load)]} == {"c"}
 
 

@@ -9,6 +9,7 @@ import asyncio
 
 import pytest
 
+from kvstore.host.abdication import Abdication
 from kvstore.operations import Put
 from kvstore.replica.cluster_time import CLOCKS_MAX, ClusterTime
 from kvstore.wire.stream import Results
@@ -103,10 +104,11 @@ async def test_a_first_write_is_accepted_by_the_next_leader(
     old_ahead: int, new_ahead: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A retry keeps the `issued_at` that the old leader's node gave the client."""
+    monkeypatch.setattr(Abdication, "hand_over", lambda *_: False)  # as before the node notices its wrong clock
     async with World() as world:
         old = await world.leader()
         new = world.others(old)[0]
-        for _ in range(3):  # from then on, each replica follows its own node's clock
+        for _ in range(3):  # from then on, each replica has a bound on its clock
             assert isinstance(await old.put(b"k", b"v"), Results)
             await asyncio.sleep(2.5)
         monkeypatch.setattr(old.environment.clock, "_ahead_ms", old_ahead)

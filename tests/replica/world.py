@@ -72,6 +72,9 @@ class Events:
     def on_peers_change(self) -> None:
         pass
 
+    def on_health_change(self) -> None:
+        pass
+
     def on_routes_change(self) -> None:
         self.shard_map.touch()
 

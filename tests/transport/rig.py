@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from aiohttp import web
 
+from kvstore.base.health import Vitals
 from kvstore.testing.ports import free_port
 from kvstore.transport.hello import Identity
 from kvstore.transport.listening import ListeningSite
@@ -73,6 +74,9 @@ class Recorder:
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
         self._note("removed", node, group, replica_id)
+
+    def on_vitals(self, node: str, vitals: Vitals) -> None:
+        self._note("vitals", node, vitals)
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
         self._note("up", node, boot)

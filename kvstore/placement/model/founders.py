@@ -38,5 +38,5 @@ def choose_founders(view: View, count: int) -> list[str]:
             if apart:
                 chosen.remove(node)
                 absent.append(min(apart, key=lambda one: (one.health != Health.UP, rank(one))).id)
-    # The first founder campaigns first, so put the node with the fewest leaders there.
-    return [*sorted(chosen, key=lambda node: (len(view.leaders[node]), node)), *absent]
+    # The first founder campaigns first, so put the healthiest node with the fewest leaders there.
+    return [*sorted(chosen, key=lambda node: (view.nodes[node].severity, len(view.leaders[node]), node)), *absent]

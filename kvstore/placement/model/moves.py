@@ -27,14 +27,13 @@ def make_plan(
 
 
 def successor(view: View, shard: ShardView, *, but: str) -> str | None:
-    """Choose a leader other than `but`: the serving voter with the fewest leaders, avoiding full or slow disks if
-    possible."""
+    """Choose a leader other than `but`: the healthiest serving voter with the fewest leaders."""
     candidates = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
-    return min(
-        candidates,
-        key=lambda node: (not view.may_lead(node), len(view.leaders[node]), view.load[node], node),
-        default=None,
-    )
+
+    def rank(node: str) -> tuple[object, ...]:
+        return not view.may_lead(node), view.nodes[node].severity, len(view.leaders[node]), view.load[node], node
+
+    return min(candidates, key=rank, default=None)
 
 
 def transfer(view: View, shard: ShardView, *, to: str, kind: Kind, reason: str) -> Plan:

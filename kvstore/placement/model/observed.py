@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from kvstore.base.health import Ailment, Severity, severity_of
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
 
 
@@ -27,10 +28,18 @@ class NodeView:
     draining: bool = False
     capacity_bytes: int = 0  # of the disk; 0 = not known yet
     used_bytes: int = 0
-    disk_full: bool = False  # the node rejects writes and transfers its leaders away
-    disk_slow: bool = False  # the node transfers its leaders away
-    disk_damaged: bool = False  # a replica waits for its rebuild
+    reusable_bytes: int = 0  # of `used_bytes`; a replica that has left frees pages, but does not shrink the file
+    ailments: tuple[str, ...] = ()  # from its health record; with any, it transfers its leaders away by itself
+    recovering: bool = False  # on probation
     silent: bool = False  # up but not reporting, so its leaders are unknown
+
+    @property
+    def disk_full(self) -> bool:
+        return Ailment.DISK_FULL in self.ailments
+
+    @property
+    def severity(self) -> Severity:
+        return severity_of(self.ailments, recovering=self.recovering)
 
     @property
     def in_service(self) -> bool:

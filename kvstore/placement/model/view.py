@@ -99,7 +99,7 @@ class View:
         known = self.nodes.get(node)
         if known is None or not known.in_service:
             return False
-        return not (known.disk_full or known.disk_slow or known.disk_damaged or known.silent)
+        return not (known.ailments or known.recovering or known.silent)
 
     def is_draining(self, node: str) -> bool:
         known = self.nodes.get(node)

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.host import flush as flush_module
-from kvstore.host.slow_disk import WELL_MS
+from kvstore.host.health import STALL_KEPT_MS
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica import environment as environment_module
 from kvstore.wire.stream import Results
@@ -97,16 +97,16 @@ def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: floa
             disks.take(seconds, [sick])
             answers = await write(world, 5.0)
             assert led_by(sick) == []
-            assert sick.environment.disk_slow
+            assert sick.environment.health.record.is_stalled
             for _ in range(20):
                 answers += await write(world, 1.0)
                 assert led_by(sick) == []
             assert len(refusals(answers)) <= 1.0 / PAUSE_SECONDS, "no more than during one election"
-            assert not any(node.environment.disk_slow for node in world.others(sick))
+            assert not any(node.environment.health.record.is_stalled for node in world.others(sick))
 
             disks.take(QUICK_SECONDS, [sick])
-            await asyncio.sleep(seconds + WELL_MS / 1_000 + 2.0)
-            assert not sick.environment.disk_slow
+            await asyncio.sleep(seconds + STALL_KEPT_MS / 1_000 + 2.0)
+            assert not sick.environment.health.record.is_stalled
             await give_all(world, sick)
             assert refusals(await write(world, 5.0)) == []
             assert sick.host.leads(SHARD)
@@ -161,6 +161,6 @@ async def test_a_leader_that_the_others_can_not_do_without_stays() -> None:
         for _ in range(100):
             assert isinstance(await leader.get(b"k", timeout_ms=1_000), Results)
             await asyncio.sleep(0.1)
-        assert leader.environment.disk_slow
+        assert leader.environment.health.record.is_stalled
         assert world.leaders() == [leader]
         assert not pending.done()

@@ -1,0 +1,116 @@
+"""A node's health record, and the vitals from which its peers learn it.
+
+host/health writes the record. Leader transfer, campaigns, placement, readiness, status and metrics read it.
+
+Invariant: health never affects safety. It decides only who should lead, and what operators are told.
+Invariant: health is relative. A leadership moves only to a node with a lower `Severity`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from enum import IntEnum, StrEnum
+from typing import Annotated, Any
+
+import msgspec
+
+NAMED_PEERS_MAX = 32  # per list in the vitals
+
+
+class Ailment(StrEnum):
+    """The kinds of reason for which a node is unhealthy."""
+
+    SLOW_LOG = "slow_log"
+    SLOW_FLUSH = "slow_flush"
+    DISK_FULL = "disk_full"
+    DAMAGE = "damage"
+    CLOCK = "clock"
+    UNREACHABLE = "unreachable"
+    DROPOUTS = "dropouts"
+
+
+STALLS = frozenset({Ailment.SLOW_LOG, Ailment.SLOW_FLUSH})
+_STOPS_WRITES = STALLS | {Ailment.DISK_FULL}
+
+
+class Severity(IntEnum):
+    HEALTHY = 0
+    RECOVERING = 1  # keeps the leaders that it has, but gets no more
+    IMPAIRED = 2  # gives up its leaders, although it could serve
+    FAILING = 3  # as a leader, it would soon refuse writes
+
+
+def severity_of(ailments: Collection[str], *, recovering: bool = False) -> Severity:
+    """An ailment that only a later release knows counts as an impairment."""
+    if ailments:
+        return Severity.IMPAIRED if _STOPS_WRITES.isdisjoint(ailments) else Severity.FAILING
+    return Severity.RECOVERING if recovering else Severity.HEALTHY
+
+
+class Reason(msgspec.Struct, frozen=True):
+    kind: str  # an Ailment
+    text: str  # a clause about the node, such as "its disk is nearly full"
+
+
+class HealthRecord(msgspec.Struct, frozen=True):
+    reasons: tuple[Reason, ...] = ()
+    probation_ms: int = 0  # how much longer the node must stay healthy before it gets leaders again
+    unreachable: tuple[str, ...] = ()  # ids of the peers that others can reach and this node cannot
+
+    @property
+    def ailments(self) -> tuple[str, ...]:
+        return tuple([reason.kind for reason in self.reasons])
+
+    @property
+    def severity(self) -> Severity:
+        return severity_of(self.ailments, recovering=self.probation_ms > 0)
+
+    @property
+    def is_stalled(self) -> bool:
+        return not STALLS.isdisjoint(self.ailments)
+
+    def describe(self) -> dict[str, Any]:
+        """The form that the API shows."""
+        return {
+            "state": "unhealthy" if self.reasons else "recovering" if self.probation_ms else "healthy",
+            "reasons": msgspec.to_builtins(list(self.reasons)),
+            "probation_seconds": math.ceil(self.probation_ms / 1_000),
+        }
+
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+_Text = Annotated[str, msgspec.Meta(max_length=256)]
+_Texts = Annotated[tuple[_Text, ...], msgspec.Meta(max_length=NAMED_PEERS_MAX)]
+
+
+class Vitals(msgspec.Struct, array_like=True, frozen=True):
+    """What a node tells one peer every second. Fields are added only at the end."""
+
+    boot_ms: _Count = 0  # the sender's boot clock
+    echo_ms: _Count = 0  # the receiver's last `boot_ms`, plus the time since it arrived; 0 = none yet
+    wall_ms: _Count = 0  # the sender's own wall clock
+    host: _Text = ""  # its label
+    ailments: _Texts = ()
+    recovering: bool = False
+    stopping: bool = False
+    flush_ms: _Count = 0  # the duration of its last flush, or of the running one if that is longer
+    missing: _Texts = ()  # ids of the peers that it does not hear
+    reached: _Texts = ()  # those of the receiver's `missing` that it does hear
+    dropouts: _Count = 0  # of the receiver, as the sender saw them
+    probation_ms: _Count = 0  # what remains of the receiver's probation for those
+
+
+class NodeHealth:
+    """This node's record, and the latest vitals of the peers that it hears."""
+
+    def __init__(self) -> None:
+        self.record = HealthRecord()
+        self.peers: dict[str, Vitals] = {}  # by node id
+
+    def severity_of(self, node: str) -> Severity:
+        """A peer that sends no vitals counts as healthy, since releases before 0.5.0 send none."""
+        vitals = self.peers.get(node)
+        if vitals is None:
+            return Severity.HEALTHY
+        return Severity.FAILING if vitals.stopping else severity_of(vitals.ailments, recovering=vitals.recovering)

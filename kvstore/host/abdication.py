@@ -1,0 +1,78 @@
+"""Transfers an unhealthy node's leaderships to healthier peers, without the placement driver.
+
+If all nodes are unwell, transfers only cause churn. So a successor must be healthier by its own vitals, and must have
+persisted what the leader had a second ago. That also covers a peer that has not yet noticed its own slow disk.
+
+Invariant: no leadership goes to a node with damage, which would have to pass it on again.
+Invariant: a transfer blocks writes for up to an election timeout, so the pause between a group's attempts grows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from kvstore.base.health import Ailment, severity_of
+from kvstore.host.core import HostCore
+from kvstore.replica.replica import Replica
+
+PAUSE_MS_MIN = 2_000
+PAUSE_MS_MAX = 64_000
+SLOWER_FLUSH = 4  # under heavy load all flushes are long, so one counts as slow only beside a quarter of its duration
+
+
+class Abdication:
+    """Call `mark` at every check of the node's health, after `hand_over`."""
+
+    def __init__(self, core: HostCore) -> None:
+        self._core = core
+        self._marks: dict[int, tuple[int, int]] = {}  # by group: (term, last index) at the last check
+        self._attempts: dict[int, tuple[int, int, int]] = {}  # by group: (term, pause, time of the next attempt)
+
+    def _leaders(self) -> list[Replica]:
+        return [replica for replica in self._core.replicas.values() if replica.is_leader]
+
+    def mark(self, *, unwell: bool) -> None:
+        """Note how far the peers must have come by the next check. A healthy node does not visit its groups."""
+        self._marks = {one.group: (one.raw.term, one.raw.last_index) for one in self._leaders()} if unwell else {}
+        self._attempts = {group: one for group, one in self._attempts.items() if group in self._marks}
+
+    def hand_over(self, now_ms: int, ailments: Collection[str], flush_ms: int) -> bool:
+        """Return whether any transfer has started. `flush_ms`: as in `Vitals`."""
+        leaders = self._leaders()
+        behind = {node for leader in leaders for node in self._nodes_behind(leader)}
+        peers = {node for leader in leaders for node in leader.node_of.values()}
+        unfit = behind | {node for node in peers if not self._may_succeed(node, ailments, flush_ms)}
+        handed = False
+        for leader in leaders:
+            raw = leader.raw
+            term, pause_ms, due_ms = self._attempts.get(leader.group, (0, 0, 0))
+            if term == raw.term and now_ms < due_ms:
+                continue
+            if Ailment.SLOW_LOG in ailments and not raw.has_quorum_without(self._unable_to_persist(leader, behind)):
+                continue  # nothing can be written whoever leads, and this leader still serves reads
+            if leader.transfer_away(but=[peer for peer in raw.voter_peers if leader.node_of.get(peer, "") in unfit]):
+                pause_ms = min(2 * pause_ms, PAUSE_MS_MAX) if term == raw.term else PAUSE_MS_MIN
+                self._attempts[leader.group] = raw.term, pause_ms, now_ms + pause_ms
+                self._core.mark(leader)
+                handed = True
+        return handed
+
+    def _may_succeed(self, node: str, ailments: Collection[str], flush_ms: int) -> bool:
+        health = self._core.environment.health
+        if not self._core.liveness.is_alive(node) or health.severity_of(node) >= severity_of(ailments):
+            return False
+        if (vitals := health.peers.get(node)) is None:
+            return True
+        flushes_alike = Ailment.SLOW_FLUSH in ailments and SLOWER_FLUSH * vitals.flush_ms > flush_ms
+        return not flushes_alike and Ailment.DAMAGE not in vitals.ailments
+
+    def _nodes_behind(self, leader: Replica) -> Iterator[str]:
+        """Nodes of the voters that have not persisted what the leader had at the last check."""
+        term, index = self._marks.get(leader.group, (0, 0))
+        if leader.raw.term == term:
+            progress = leader.raw.status().progress
+            yield from (leader.node_of.get(peer, "") for peer in leader.raw.voter_peers if progress[peer].match < index)
+
+    def _unable_to_persist(self, leader: Replica, behind: Collection[str]) -> list[int]:
+        absent = self._core.hibernation.absent(leader)
+        return [leader.replica_id, *absent, *(peer for peer, node in leader.node_of.items() if node in behind)]

@@ -1,0 +1,219 @@
+"""Keeps the node's health record (base/health): checks the node once a second, and exchanges vitals with its peers.
+
+Invariant: a pause of this process makes no disk look slow. A flush is timed in ticks, and any reason that a pause could
+           cause must hold at two checks in a row.
+Invariant: a peer counts as unreachable only while another peer hears it, so a dead node makes no other node unhealthy.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from statistics import median_low
+
+from kvstore.base.damage import Repair
+from kvstore.base.health import NAMED_PEERS_MAX, STALLS, Ailment, HealthRecord, Reason, Severity, Vitals
+from kvstore.host.abdication import SLOWER_FLUSH, Abdication
+from kvstore.host.core import HostCore
+from kvstore.host.flush import Flusher
+from kvstore.host.probation import PeerAbsences, Probation
+
+logger = logging.getLogger(__name__)
+
+CHECK_MS = 1_000
+SLOW_LOG_MS = 2_000  # a write may wait for two commits, so its peers get CHECK_MS for the same entry
+SLOW_FLUSH_MS = 5_000  # if the peers' flushes are much faster
+STUCK_FLUSH_MS = 60_000  # whatever the peers' flushes take
+STALL_KEPT_MS = 10_000  # a slow disk stays in the record for this long, since it is idle between its writes
+CLOCK_CHECKS = 3  # when all clocks are set at once, the peers' new times take up to two checks to arrive
+UNREACHABLE_CHECKS = 3  # peers notice a death, or connect to a new process, at slightly different times
+DROPOUTS_MIN = 3  # fewer only delay the return of leaders
+ROUND_TRIP_MS_MAX = 1_000  # of vitals whose clock is used; half of it bounds the error
+
+
+class HealthMonitor:
+    """One per host. `send` passes vitals to a peer, and `on_change` runs when the record's severity has changed."""
+
+    def __init__(
+        self, core: HostCore, flusher: Flusher, send: Callable[[str, Vitals], None], on_change: Callable[[], None]
+    ) -> None:
+        self._core = core
+        self._flusher = flusher
+        self._send = send
+        self._on_change = on_change
+        self._environment = core.environment
+        self._health = core.environment.health
+        self._abdication = Abdication(core)
+        self._absences = PeerAbsences()
+        self._probation = Probation()
+        self._arrived_ms: dict[str, int] = {}  # of each peer's vitals
+        self._check_at_ms = 0
+        self._stopping = False
+        self._disk_full = False
+        self._flushing_ms = self._flushed_ms = 0  # the age of the running flush, and the duration of the last one
+        self._log_was_slow = False
+        self._clock_checks = 0  # in a row at which the clock was off
+        self._unreachable_checks: Counter[str] = Counter()  # likewise, by peer
+        self._stalls: dict[Ailment, tuple[str, int]] = {}  # the last text of each, and until when it is kept
+        self._found: dict[Ailment, str] = {}  # the reasons as of the last check, without drop-outs
+
+    # -- input
+
+    def tick(self, now_ms: int) -> None:
+        """Call before the flusher's tick, which may start the next flush."""
+        if self._flusher.in_flight:
+            self._flushing_ms += self._environment.config.tick_ms
+        elif self._flushing_ms:
+            self._flushing_ms, self._flushed_ms = 0, self._flushing_ms
+        peers = self._core.peer_set.current
+        changed = self._absences.look(now_ms, peers, self._core.liveness.is_alive, self._is_stopping)
+        if changed:
+            present = self._absences.present
+            self._health.peers = {node: one for node, one in self._health.peers.items() if node in present}
+            self._arrived_ms = {node: self._arrived_ms[node] for node in self._health.peers}
+        if now_ms >= self._check_at_ms:
+            self._check_at_ms = now_ms + CHECK_MS
+            self._environment.cluster_time.keep_only(peers)
+            self._check(now_ms)
+        elif not changed:
+            return
+        self._send_vitals(now_ms)
+
+    def on_vitals(self, node: str, vitals: Vitals) -> None:
+        if node not in self._core.peer_set.current:
+            return
+        now_ms = self._environment.clock.boot_ms()
+        self._health.peers[node], self._arrived_ms[node] = vitals, now_ms
+        if vitals.echo_ms and 0 <= (round_trip_ms := now_ms - vitals.echo_ms) <= ROUND_TRIP_MS_MAX:
+            self._environment.cluster_time.on_measured(node, vitals.host, vitals.wall_ms + round_trip_ms // 2)
+        if vitals.probation_ms and not self._health.record.probation_ms:
+            self._publish(now_ms)  # before the placement driver hands this node a leader
+
+    def on_space(self, *, full: bool) -> None:
+        """Report whether the disk is nearly full. The node refuses writes only once its leaders had time to leave, so
+        that clients see no error if another node has room."""
+        if full and not self._disk_full and self._hand_over(self._environment.clock.boot_ms(), {Ailment.DISK_FULL: ""}):
+            self._disk_full = True
+        else:
+            self._disk_full = self._environment.disk_full = full
+
+    def announce_stop(self) -> None:
+        """Peers then pass no leaders to this node, and do not count its absence as a drop-out."""
+        self._stopping = True
+        self._send_vitals(self._environment.clock.boot_ms())
+
+    def has_seen_drop_out(self, node: str) -> bool:
+        """Whether the peer is on probation by this node's own count, which it may not have learned yet."""
+        seen = self._absences.dropouts.get(node)
+        return seen is not None and seen.left_ms(self._environment.clock.boot_ms()) > 0
+
+    def _is_stopping(self, node: str) -> bool:
+        return node in self._health.peers and self._health.peers[node].stopping
+
+    # -- the check
+
+    def _check(self, now_ms: int) -> None:
+        log_ms = self._environment.log_store.wait_seconds * 1_000
+        checked = {
+            Ailment.SLOW_LOG: self._slow_log(log_ms),
+            Ailment.SLOW_FLUSH: "" if log_ms > CHECK_MS else self._slow_flush(),  # a flush waits for the log
+            Ailment.DISK_FULL: "its disk is nearly full" if self._disk_full else "",
+            Ailment.DAMAGE: self._damage(),
+            Ailment.CLOCK: self._wrong_clock(),
+            Ailment.UNREACHABLE: self._cut_links(),
+        }
+        acute = {kind: text for kind, text in checked.items() if text}
+        self._stalls |= {kind: (text, now_ms + STALL_KEPT_MS) for kind, text in acute.items() if kind in STALLS}
+        self._stalls = {kind: kept for kind, kept in self._stalls.items() if now_ms < kept[1]}
+        found = {kind: text for kind, (text, _) in self._stalls.items()} | acute
+        if found and not self._found:
+            self._probation.on_failure(now_ms)
+        elif found:
+            self._probation.restart(now_ms)
+        self._found = found
+        self._publish(now_ms)
+        acute |= self._dropouts(now_ms)[1]
+        if acute:
+            self._hand_over(now_ms, acute)
+        self._abdication.mark(unwell=bool(self._health.record.reasons) or log_ms > CHECK_MS)
+
+    def _hand_over(self, now_ms: int, ailments: dict[Ailment, str]) -> bool:
+        return self._abdication.hand_over(now_ms, ailments, self._flushing_ms)
+
+    def _slow_log(self, wait_ms: float) -> str:
+        was_slow, self._log_was_slow = self._log_was_slow, wait_ms > CHECK_MS
+        if not was_slow or wait_ms <= SLOW_LOG_MS:
+            return ""
+        return f"a log write has waited {wait_ms / 1_000:.0f} s for its disk"
+
+    def _slow_flush(self) -> str:
+        usual_ms = median_low([one.flush_ms for one in self._health.peers.values()] or [STUCK_FLUSH_MS])
+        if self._flushing_ms < min(max(SLOW_FLUSH_MS, SLOWER_FLUSH * usual_ms), STUCK_FLUSH_MS):
+            return ""
+        return f"a flush of the state file has waited {self._flushing_ms / 1_000:.0f} s for its disk"
+
+    def _damage(self) -> str:
+        waiting = sum(one.repair == Repair.WAITING for one in self._environment.disk_health.findings)
+        return f"damaged replicas wait for their rebuild: {waiting}" if waiting else ""
+
+    def _wrong_clock(self) -> str:
+        offset_ms = self._environment.cluster_time.offset_ms()
+        self._clock_checks = self._clock_checks + 1 if offset_ms else 0
+        if self._clock_checks < CLOCK_CHECKS:
+            return ""
+        return f"its clock is {abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'} the majority's"
+
+    def _cut_links(self) -> str:
+        reached = {node for vitals in self._health.peers.values() for node in vitals.reached}
+        before = self._unreachable_checks
+        self._unreachable_checks = Counter({one: before[one] + 1 for one in self._absences.missing if one in reached})
+        names = ", ".join(sorted(map(self._environment.name_of, self._unreachable())))
+        return f"it cannot reach {names}, although other nodes can" if names else ""
+
+    def _unreachable(self) -> tuple[str, ...]:
+        return tuple([node for node, checks in self._unreachable_checks.items() if checks >= UNREACHABLE_CHECKS])
+
+    def _dropouts(self, now_ms: int) -> tuple[int, dict[Ailment, str]]:
+        """The remaining probation that more than half of the peers have imposed, and the reason if there is one."""
+        peers = self._health.peers
+        left_ms = median_low([one.probation_ms - now_ms + self._arrived_ms[node] for node, one in peers.items()] or [0])
+        count = median_low([one.dropouts for one in peers.values()] or [0])
+        if left_ms <= 0 or count < DROPOUTS_MIN:
+            return max(0, left_ms), {}
+        return left_ms, {Ailment.DROPOUTS: f"it has dropped out {count} times"}
+
+    # -- output
+
+    def _publish(self, now_ms: int) -> None:
+        imposed_ms, dropouts = self._dropouts(now_ms)
+        reasons = tuple([Reason(kind, text) for kind, text in (self._found | dropouts).items()])
+        record = HealthRecord(reasons, max(imposed_ms, self._probation.left_ms(now_ms)), self._unreachable())
+        before, self._health.record = self._health.record, record
+        for reason in reasons:
+            if reason.kind not in before.ailments:
+                logger.warning("this node is unhealthy: %s", reason.text)
+        if before.reasons and not reasons:
+            logger.warning("this node is healthy again")
+        if record.severity != before.severity:
+            self._on_change()
+
+    def _send_vitals(self, now_ms: int) -> None:
+        environment, absences, record = self._environment, self._absences, self._health.record
+        for node in absences.present:
+            last, dropouts = self._health.peers.get(node), absences.dropouts.get(node)
+            vitals = Vitals(
+                boot_ms=now_ms,
+                echo_ms=0 if last is None else last.boot_ms + now_ms - self._arrived_ms[node],
+                wall_ms=max(0, environment.clock.wall_ms()),
+                host=environment.config.labels.get("host", ""),
+                ailments=record.ailments,
+                recovering=record.severity == Severity.RECOVERING,
+                stopping=self._stopping,
+                flush_ms=max(self._flushing_ms, self._flushed_ms),
+                missing=tuple(absences.missing[:NAMED_PEERS_MAX]),
+                reached=() if last is None else tuple([one for one in last.missing if one in absences.present]),
+                dropouts=0 if dropouts is None else dropouts.failures,
+                probation_ms=0 if dropouts is None else dropouts.left_ms(now_ms),
+            )
+            self._send(node, vitals)
