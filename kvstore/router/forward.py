@@ -4,6 +4,7 @@ Invariant: a frame that may have been sent is never resent here; only the caller
 Invariant: ordinary frames leave room for urgent ones, and only finishing steps, which locks bound, can fill the
            CLIENT_FRAMES_MAX at which a node stops reading a stream. Each wait ends at the frame's deadline,
            except within `while_moving`.
+Invariant: a wait ends early only if the frame can be repeated. Any other frame keeps its chance of a definite answer.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import aiohttp
@@ -30,7 +32,7 @@ from kvstore.wire import stream
 from kvstore.wire.channel import ChannelClosed, WebSocketChannel
 from kvstore.wire.handshake import record_response, recorded_responses
 from kvstore.wire.progress import ProgressDeadline
-from kvstore.wire.stream import Hello, Mutate, Read, Refused, Results
+from kvstore.wire.stream import Hello, Mutate, Ping, Read, Refused, Results
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +42,9 @@ CONNECT_SECONDS = 1.0  # how long a request waits for a connection; then its sen
 OPEN_SECONDS = 2.0  # how long the attempt itself goes on: TCP, TLS, the upgrade and Hello take a round trip each
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
+WATCH_SECONDS = 0.1  # between two looks at a link on which requests wait
+PING_LOOKS = 10  # without a sign of life; a watch or a lock may wait much longer, so the link is then tested
+SILENT_LOOKS = 20  # the other node counts as unreachable
 FRAMES_MAX = {
     Priority.ORDINARY: CLIENT_FRAMES_MAX * 3 // 4,
     Priority.RENEWAL: CLIENT_FRAMES_MAX * 7 // 8,
@@ -81,12 +86,19 @@ class Link:
         self.channel = WebSocketChannel(socket, transport)
         self.waiting: dict[int, asyncio.Future[Results | Refused]] = {}
         self.next_id = 1
+        self.repeatable: dict[int, int] = {}  # by id of such a frame: its shard, or 0 unless it went to the leader
+        self.is_silent = False
+        self._quiet_looks = 0  # counted rather than timed, so that a pause of this process does not add to them
+        self._progress_at = self.channel.progress_at
+        self._watch: asyncio.TimerHandle | None = None
         self.reader = asyncio.get_running_loop().create_task(self._read())
 
     async def _read(self) -> None:
         try:
             while True:
-                for reply in stream.decode_replies(await self.channel.receive()):
+                message = await self.channel.receive()
+                self._quiet_looks, self.is_silent = 0, False
+                for reply in stream.decode_replies(message):
                     if isinstance(reply, Results | Refused):
                         future = self.waiting.pop(reply.id, None)
                         if future is not None and not future.done():
@@ -96,11 +108,38 @@ class Link:
         except Invalid as error:
             logger.warning("forwarding stream broke: %s", error)
         finally:
+            if self._watch is not None:
+                self._watch.cancel()
             for future in self.waiting.values():
                 if not future.done():
                     future.set_exception(Timeout("the connection to the leader broke; the outcome is unknown"))
             self.waiting.clear()
             await self.socket.close()
+
+    def watch(self, has_moved: Callable[[int], bool], timeout_scale: float) -> None:
+        """A paused node, or one behind a cut link, keeps its connections open. Notice its silence, and then end the
+        waits that have a better way. `has_moved` tells whether another node leads a shard now."""
+        if self._watch is None and not self.reader.done():
+            seconds = WATCH_SECONDS * timeout_scale
+            self._watch = asyncio.get_running_loop().call_later(seconds, self._look, has_moved, timeout_scale)
+
+    def _look(self, has_moved: Callable[[int], bool], timeout_scale: float) -> None:
+        self._watch = None
+        if self._progress_at != self.channel.progress_at:
+            self._progress_at, self._quiet_looks, self.is_silent = self.channel.progress_at, 0, False
+        if not (self.waiting or self._quiet_looks):
+            return
+        self._quiet_looks += 1
+        if self._quiet_looks == PING_LOOKS:
+            self.channel.send(stream.encode([Ping(0)]))
+        falls_silent = self._quiet_looks == SILENT_LOOKS
+        self.is_silent |= falls_silent
+        for frame_id, shard in self.repeatable.items() if self._quiet_looks > 1 else ():
+            future = self.waiting.get(frame_id)
+            if future is not None and not future.done() and (falls_silent or has_moved(shard)):
+                future.set_exception(Timeout("the leader did not answer; the outcome is unknown"))
+        if self.waiting or not self.is_silent:
+            self.watch(has_moved, timeout_scale)
 
     def limit(self, timeout: asyncio.Timeout, until: float) -> ProgressDeadline | None:
         """Make `timeout` end the wait for a reply. The caller cancels the result."""
@@ -141,6 +180,20 @@ class Forwarder:
         self.tasks = Tasks()  # ended by `close`
         self._closed = False
         self._signer = signer
+        self._failed: set[str] = set()  # the addresses to which the last attempt to connect failed
+        self.leader_of: Callable[[int], str | None] = lambda shard: None  # its address; set by the router
+
+    def reaches(self, address: str) -> bool:
+        """False while the node does not answer, or cannot be connected to. In that case this tries again."""
+        link = self._links.get(address)
+        if link is not None and not link.reader.done():
+            return not link.is_silent
+        if address in self._failed and not self._closed:
+            self._start_opening(address)
+        return address not in self._failed
+
+    def _has_moved(self, address: str, shard: int) -> bool:
+        return self.leader_of(shard) not in (None, address)
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
@@ -155,6 +208,9 @@ class Forwarder:
         link.next_id += 1
         future: asyncio.Future[Results | Refused] = asyncio.get_running_loop().create_future()
         link.waiting[frame_id] = future
+        if isinstance(frame, Read) or frame.session:
+            link.repeatable[frame_id] = frame.shard if self.leader_of(frame.shard) == address else 0
+        link.watch(partial(self._has_moved, address), self.timeout_scale)
         deadline = None
         try:
             async with asyncio.timeout(None) as timeout:
@@ -167,6 +223,7 @@ class Forwarder:
             raise Timeout(f"the connection to the leader broke: {error}; the outcome is unknown") from None
         finally:
             link.waiting.pop(frame_id, None)
+            link.repeatable.pop(frame_id, None)
             if deadline is not None:
                 deadline.cancel()
 
@@ -174,17 +231,20 @@ class Forwarder:
         """A new link. Callers share one attempt, which outlives their patience, so that a slow link still opens."""
         if self._closed:
             raise Unavailable(_STOPPING)
-        if (opening := self._opening.get(address)) is None:
-            opening = self._opening[address] = asyncio.get_running_loop().create_future()
-            self.tasks.spawn(self._connect(address))
         try:
             async with asyncio.timeout_at(until):
-                outcome = await asyncio.shield(opening)
+                outcome = await asyncio.shield(self._start_opening(address))
         except TimeoutError:
             raise Unavailable(f"the leader at {address} was not reached in time") from None
         if isinstance(outcome, str):
             raise Unavailable(outcome)
         return outcome
+
+    def _start_opening(self, address: str) -> asyncio.Future[Link | str]:
+        if address not in self._opening:
+            self._opening[address] = asyncio.get_running_loop().create_future()
+            self.tasks.spawn(self._connect(address))
+        return self._opening[address]
 
     async def _connect(self, address: str) -> None:
         outcome: Link | str
@@ -198,6 +258,10 @@ class Forwarder:
         except Exception:  # the shared attempt must end, or this address would never be tried again
             logger.exception("cannot open a forwarding stream to %s", address)
             outcome = f"the leader at {address} can't be reached"
+        if isinstance(outcome, str):
+            self._failed.add(address)
+        else:
+            self._failed.discard(address)
         self._opening.pop(address).set_result(outcome)
 
     async def _open(self, address: str) -> Link:

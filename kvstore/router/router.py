@@ -1,5 +1,7 @@
 """Delivers a frame to the leader of its shard: on this node, over one forwarded hop, or by redirecting the caller.
 
+If this node cannot reach the leader, it asks another replica's node to relay the frame.
+
 Invariant: a write without a session is never sent again after an attempt whose outcome is unknown.
 Invariant: `send` retries redirects and temporary refusals until the caller's deadline.
 """
@@ -73,6 +75,7 @@ class ShardRouter:
         self._limits = environment.config.limits.for_keyspace(etcd=True)  # the front ends check each keyspace's own
         self._map = shard_map
         self._forwarder = forwarder
+        forwarder.leader_of = self._leader_address
         self._relay = Relay(shard_map, forwarder, self._limits)
         self._followers = FollowerReads(environment, forwarder, self.ask_here)
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
@@ -297,12 +300,26 @@ class ShardRouter:
             return await self.ask_here(frame)
         if type(frame) is Read and (answer := await self._followers.ask(route, frame, here=usable)) is not None:
             return answer
+        if (detour := self._detour(route, frame)) is not None:
+            return await self._forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
         address = self._next_hop(route, usable=usable)
         try:
             return await self._forwarder.ask(address, frame)
         except Unavailable:
             self._map.forget_leader(route.id, address)
             raise
+
+    def _detour(self, route: Route, frame: Mutate | Read) -> str | None:
+        """The address of a replica that can relay the frame, if the leader cannot be reached from here."""
+        own, reaches = self.environment.config.advertise_address, self._forwarder.reaches
+        if route.address is None or route.address == own or reaches(route.address) or isinstance(frame, Poll):
+            return None
+        others = [address for _, address, _ in route.replicas if address != own and reaches(address)]
+        return self.environment.rng.choice(others) if others else None
+
+    def _leader_address(self, shard: int) -> str | None:
+        route = self._map.get(shard)
+        return None if route is None else route.address
 
     def _next_hop(self, route: Route, *, usable: bool) -> str:
         """The leader's address or, if no local replica can learn it, that of any replica, which will name it."""

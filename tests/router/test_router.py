@@ -78,6 +78,9 @@ class Script:
         self.seconds = seconds
         self.asked: list[tuple[str, Mutate | Read]] = []
 
+    def reaches(self, address: str) -> bool:
+        return True
+
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         self.asked.append((address, frame))
         outcome = self.outcomes.pop(0) if len(self.outcomes) > 1 else self.outcomes[0]
