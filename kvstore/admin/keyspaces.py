@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.keyspace_deletion import KeyspaceDeletion
+from kvstore.admin.keyspace_lookups import KeyspaceLookups
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable
@@ -49,8 +50,6 @@ from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
 
-LOOKUP_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
-
 
 class KeyspaceAdmin:
     """Keyspace operations and their peer API handlers."""
@@ -72,7 +71,7 @@ class KeyspaceAdmin:
         self._policy = policy
         self._placement_service = placement_service
         self._founding = LateFounding(host)
-        self._next_lookup = 0.0
+        self._lookups = KeyspaceLookups(router.keyspaces, self.all)
         self._creating = asyncio.Lock()  # concurrent creations would fail on the counters' compare-and-set
         self.deletion = KeyspaceDeletion(host, node, router, peers, policy)
         self.handlers = [
@@ -125,20 +124,10 @@ class KeyspaceAdmin:
         return await self.deletion.delete(name)
 
     async def find(self, name: str) -> int:
-        """Resolve a name that is not cached here, querying the meta group at most once per second.
-
-        Raises NotFound, or Unavailable if this node's list may be incomplete.
-        """
-        now = asyncio.get_running_loop().time()
-        if now >= self._next_lookup:
-            self._next_lookup = now + LOOKUP_SECONDS
-            try:
-                await self.all()
-            except KVError as error:
-                self._keyspaces.certain = False
-                logger.debug("cannot list keyspaces: %s", error.message)
+        """Resolve a name that is not cached here. Raises NotFound, or Unavailable without the meta leader."""
+        is_complete = await self._lookups.refresh()
         number = self._keyspaces.numbers().get(name)
-        if number is None and not self._keyspaces.certain:
+        if number is None and not is_complete:
             raise Unavailable(f"cannot resolve keyspace {name!r}: this node does not know all keyspaces yet; try again")
         if number is None:
             raise NotFound(f"there is no keyspace {name!r}")
@@ -159,6 +148,7 @@ class KeyspaceAdmin:
         return replica.state
 
     async def _list_here(self) -> calls.Keyspaces:
+        self._node.require_quorum(META_SHARD)
         desired = self._placement_service().desired()
         numbers = numbers_of(read_keyspaces(self._meta()))
         default, restoring = desired.thresholds.replication_factor, read_restoring(self._meta())

@@ -4,6 +4,8 @@ The leader notifies all live members before it acknowledges a change. Nodes also
 
 Invariant: a node takes a policy only from a meta leader that has applied all earlier terms, never from a local replica
            that may still be replaying revoked credentials.
+Invariant: a node calls a credential unknown only within CONFIRMED_MS of asking the leader. A leader that cannot notify
+           a live member waits that long, so a node behind a fresh partition never denies an acknowledged credential.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
 
 POLL_SECONDS = 0.75
+NOTIFY_SECONDS = 1.0  # for the leader itself, whose disk may hang like any other
+CONFIRMED_MS = 3_000
 
 
 class PolicyAdmin:
@@ -41,10 +45,21 @@ class PolicyAdmin:
         self._peers = peers
         self._gossip = gossip
         self._changing = asyncio.Lock()
+        self._unsaved = asyncio.Event()
         self.handlers = [
             calls.policy.handled_by(self._policy_here),
             calls.policy_changed.handled_by(self._on_changed),
         ]
+
+    async def keep_saved(self) -> None:
+        """Runs apart from the polls, so that a node whose disk hangs still learns of revocations."""
+        try:
+            while True:
+                await self._unsaved.wait()
+                self._unsaved.clear()
+                await self.cache.save()
+        finally:
+            await self.cache.save()
 
     async def run(self) -> None:
         while True:
@@ -73,8 +88,14 @@ class PolicyAdmin:
             batch = policy_change(old, new := edit(old))
             batch.operations += also
             await self._node.write_meta(batch)
-        await asyncio.gather(*map(self._notify, self._live_addresses()), self._notify(None))
+        confirmed_until_ms = self._confirmed_until_ms()
+        notified = await asyncio.gather(*map(self._notify, self._live_addresses()), self._notify(None))
+        if not all(notified) and new.credentials != old.credentials:
+            await asyncio.sleep((confirmed_until_ms - self._environment.clock.boot_ms()) / 1_000)
         return new
+
+    def _confirmed_until_ms(self) -> float:
+        return self._environment.clock.boot_ms() + CONFIRMED_MS * self._environment.config.timeout_scale
 
     def _require_version(self) -> None:
         version = self._environment.cluster_version
@@ -91,32 +112,39 @@ class PolicyAdmin:
         members = [view.member for view in self._gossip.members()]
         return [one.address for one in members if not one.is_gone and one.node != self._environment.node]
 
-    async def _notify(self, address: str | None) -> None:
-        """None stands for this node."""
-        with contextlib.suppress(KVError):
+    async def _notify(self, address: str | None) -> bool:
+        """Return whether the node has fetched the policy. None stands for this node."""
+        with contextlib.suppress(KVError, TimeoutError):
             if address is None:
-                await self._on_changed()
+                async with asyncio.timeout(NOTIFY_SECONDS):
+                    await self._on_changed()
             else:
                 await self._peers.admin(address, calls.policy_changed())
+            return True
+        return False
 
     async def _on_changed(self) -> None:
         await self._fetch()
+        await self.cache.save()
 
     async def _fetch(self, seconds: float | None = None) -> Policy:
         known = -1 if self.cache.current is None else self.cache.current.version
+        confirmed_until_ms = self._confirmed_until_ms()
         response = await self._node.at_leader(META_SHARD, calls.policy(known=known), seconds=seconds)
         if response.policy is not None:
             if response.cluster != self.cache.cluster:  # its deletions would destroy data
                 raise Unavailable("a node of another cluster has taken the meta leader's address")
             with contextlib.suppress(ValueError, msgspec.DecodeError):
-                self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response.policy), type=Policy))
+                self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response.policy), type=Policy), save=False)
+                self._unsaved.set()
         if self.cache.current is None:
             raise Unavailable("the meta leader returned no valid policy")
-        self.cache.behind = False
+        self.cache.behind, self.cache.confirmed_until_ms = False, confirmed_until_ms
         return self.cache.current
 
     async def _policy_here(self, *, known: int) -> calls.NewerPolicy:
         state = self._leader_state()
+        self._node.require_quorum(META_SHARD)
         if policy_version(state) <= known:
             return calls.NewerPolicy()
         encoded = base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode()

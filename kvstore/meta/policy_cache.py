@@ -8,9 +8,11 @@ Invariant: the version only rises, and a damaged file or another cluster's file 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import logging
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -28,19 +30,34 @@ class PolicyCache:
         """Without a `path` the policy is kept in memory only. `repairs`: write a damaged file again at once."""
         self._path = path
         self._repairs = repairs
+        self._is_saved = True
+        self._writing: asyncio.Future[None] | None = None
         self.damaged: list[str] = []  # the name of the file that was damaged at startup, if the other was intact
         self.cluster = cluster
         self.current = self._load()  # None until this node has received a policy
         self.behind = self.current is not None  # the meta leader has not confirmed it since startup or a failed poll
+        self.confirmed_until_ms: float = math.inf  # on the boot clock; see admin/policy
         self.listeners: list[Callable[[], None]] = []  # called after each change
 
-    def learn(self, policy: Policy) -> None:
+    def learn(self, policy: Policy, *, save: bool = True) -> None:
+        """A serving node passes `save=False` and calls `save`: a disk that hangs must not stop its event loop."""
         if self.current is not None and policy.version <= self.current.version:
             return
         self.current = policy
-        self._save(policy)
+        self._is_saved = save or self._path is None
+        if save:
+            self._save(policy)
         for listener in self.listeners:
             listener()
+
+    async def save(self) -> None:
+        """Return once the current policy is on disk, or has failed to get there."""
+        while not (self._is_saved and (self._writing is None or self._writing.done())):
+            if self._writing is None or self._writing.done():  # one at a time, or an older policy could land last
+                assert self.current is not None
+                self._is_saved = True
+                self._writing = asyncio.get_running_loop().run_in_executor(None, self._save, self.current)
+            await asyncio.shield(self._writing)
 
     def _checksum(self, data: bytes) -> bytes:
         return hashlib.sha256(self.cluster.encode() + data).digest()
@@ -66,7 +83,7 @@ class PolicyCache:
         return None
 
     def _save(self, policy: Policy) -> None:
-        """Blocks for four fsyncs. Policy changes are rare, and a restart must not bring back a revoked token."""
+        """Blocks for four fsyncs, because a restart must not bring back a revoked token."""
         if self._path is None or not policy.version:
             return
         data = msgspec.msgpack.encode(policy)

@@ -354,6 +354,7 @@ class Node:
         self._spawn(placement_service.report(), "reports")
         self._spawn(self.admin.observation.run(), "event-log")
         self._spawn(self.admin.policy.run(), "policy")
+        self._spawn(self.admin.policy.keep_saved(), "policy-file")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.keyspaces.deletion.run(), "keyspace-deletion")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")

@@ -119,7 +119,7 @@ class Authenticator:
         return principal
 
     def _failure(self, caller: Caller, text: str) -> KVError:
-        if not self.policy.behind:
+        if not self.policy.behind and self._clock.boot_ms() < self.policy.confirmed_until_ms:
             return Unauthenticated(text)
         self.limit_failures(caller)
         return _Unconfirmed(f"{text}, but this node's access policy may be outdated; try another node")

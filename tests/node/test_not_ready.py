@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 from contextlib import asynccontextmanager
 
 import aiohttp
@@ -136,7 +137,9 @@ async def test_a_node_that_missed_changes_does_not_deny_them(restarted):
         await change("PATCH", "/v1/keyspaces/default", suspended=False)
         await change("PUT", "/v1/keyspaces/new")
         token = (await change("POST", "/v1/tokens", name="late", role="monitor"))["token"]
-        if restarted:
+        if not restarted:
+            assert await statuses(("/v1/whoami", token), ("/v1/kv/new/a",)) == [503, 503]
+        else:
             await cluster.kill("n1")
             await cluster.kill("n2")
             await cluster.start("n3")
@@ -153,3 +156,50 @@ async def test_a_node_that_missed_changes_does_not_deny_them(restarted):
             await cluster.heal()
         await cluster.until(caught_up)
         assert await statuses(("/v1/whoami", token)) == [200]
+
+
+@pytest.mark.slow
+async def test_a_node_with_a_wrong_clock_signs_and_checks_credentials_by_the_time_of_most(monkeypatch):
+    async with running(root_tokens=(ROOT,)) as (cluster, http):
+
+        async def ask(name, method, path, token=ROOT, **options):
+            async with http.request(method, url(cluster, name, path), headers=bearer(token), **options) as response:
+                return response.status, await response.json()
+
+        async def is_unhealthy():
+            return (await ask("n3", "GET", "/v1/status"))[1]["health"]["state"] == "unhealthy"
+
+        clock = cluster.nodes["n3"].clock
+        right = clock.wall_ms
+        monkeypatch.setattr(clock, "wall_ms", lambda: right() + 8 * 3_600_000)
+        await cluster.until(is_unhealthy)
+        status, made = await ask(
+            "n3", "POST", "/v1/tokens", json={"name": "a", "role": "admin", "expires_seconds": 600}
+        )
+        assert status < 300, made
+        assert (await ask("n3", "PUT", "/v1/kv/default/k", made["token"], data=b"v"))[0] == 200
+
+        async def is_listed():
+            members = (await ask("n1", "GET", "/v1/members"))[1]
+            return [one["ailments"] for one in members] == [[], [], ["clock"]]
+
+        await cluster.until(is_listed)
+
+
+async def test_a_node_serves_while_its_policy_waits_for_the_disk(monkeypatch):
+    async with running(nodes=1, root_tokens=(ROOT,)) as (cluster, http):
+        cache, disk, saved = cluster.nodes["n1"].admin.policy.cache, threading.Event(), []
+        monkeypatch.setattr(cache, "_save", lambda policy: disk.wait(60) and saved.append(policy))
+        monkeypatch.setattr("kvstore.admin.policy.NOTIFY_SECONDS", 0.05)
+        monkeypatch.setattr("kvstore.admin.policy.CONFIRMED_MS", 0)
+        try:
+            for name in "ab":
+                body = {"name": name, "role": "monitor"}
+                async with http.post(url(cluster, "n1", "/v1/tokens"), headers=bearer(ROOT), json=body) as response:
+                    token = (await response.json())["token"]
+                async with http.get(url(cluster, "n1", "/v1/whoami"), headers=bearer(token)) as response:
+                    assert (response.status, saved) == (200, [])
+        finally:
+            disk.set()
+        await cache.save()
+        assert saved[-1].credentials.keys() == {"a", "b"}
