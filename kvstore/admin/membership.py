@@ -96,7 +96,10 @@ class MembershipAdmin:
     # -- on any node -------------------------------------------------------------------------------------------------
 
     async def members(self) -> list[dict[str, Any]]:
-        return [asdict(row) for row in await self._current_rows()]
+        rows, health = await self._current_rows(), self._environment.health
+        ailments = {node: list(one.ailments) for node, one in health.peers.items()}
+        ailments[self._environment.node] = list(health.record.ailments)
+        return [asdict(row) | {"ailments": ailments.get(row.node_id)} for row in rows]
 
     async def _current_rows(self) -> list[MemberStatus]:
         """A node without the records fetches them, and falls back to its last copy."""

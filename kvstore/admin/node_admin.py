@@ -29,6 +29,7 @@ from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
+from kvstore.admin.readiness import Readiness
 from kvstore.admin.renewal_backlog import RenewalBacklog
 from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import Call, Dispatcher, R
@@ -115,6 +116,7 @@ class NodeAdmin:
             cluster=cluster,
             started_ms=started_ms,
         )
+        self._readiness = Readiness(host, router)
         self._membership = MembershipAdmin(
             host,
             environment,
@@ -251,6 +253,11 @@ class NodeAdmin:
     def led(self, shard: int) -> Replica:
         return self._host.led(shard)
 
+    def require_quorum(self, shard: int) -> None:
+        """Raise NotLeader unless this node leads and hears a quorum. A partitioned leader steps down only later."""
+        if not self._host.core.hibernation.sees_quorum(self.led(shard)):
+            raise NotLeader(f"this node has lost contact with the majority of shard {shard}")
+
     def led_records(self) -> Records:
         """Read the member records from the local state. Raises NotLeader unless this node is the meta leader."""
         state = self.led(META_SHARD).state
@@ -261,7 +268,7 @@ class NodeAdmin:
         """Commit one mutation of the cluster records; this node must be the meta leader. Raises KVError."""
         return await commit_meta(self._router, self.led(META_SHARD), operation)
 
-    # -- see admin/status --------------------------------------------------------------------------------------------
+    # -- see admin/status and admin/readiness ------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
         return {**self._status.status(), "replacing": self._membership.replacement.asking()}
@@ -273,7 +280,7 @@ class NodeAdmin:
         return await self._reports.fetch(name, path)
 
     async def ready(self, *, partial: bool = False) -> dict[str, Any]:
-        return await (self._status.useful() if partial else self._status.ready())
+        return await (self._readiness.useful() if partial else self._readiness.ready())
 
     # -- see admin/membership ----------------------------------------------------------------------------------------
 
@@ -320,7 +327,10 @@ class NodeAdmin:
     async def check_consistency(self, shard: int) -> dict[str, Any]:
         return await self._shards.check_consistency(shard)
 
-    # -- see admin/member_requests and admin/placement ---------------------------------------------------------------
+    # -- see admin/observation, admin/member_requests and admin/placement --------------------------------------------
+
+    async def pulses(self) -> dict[str, dict[str, Any] | None]:
+        return await self.observation.pulses()
 
     async def defragment(self, name: str) -> dict[str, Any]:
         return await self.defrag.defragment(name)

@@ -4,7 +4,7 @@ Stats and the summary are computed only on request (api/dashboard/events). The e
 the changed routes, the member list and this node's disk findings. Other nodes' findings arrive with their stats, so
 whenever somebody reads the log.
 
-Invariant: no decision depends on this data; whatever cannot be fetched is reported as absent.
+Invariant: whatever cannot be fetched is reported as absent. Only `can_stop` (admin/placement) decides by this data.
 Invariant: a slow node is not absent. Its last answer stands in until it refuses, or the request times out.
 Invariant: a node's `reads` and `writes` counters never decrease while its `boot` is unchanged.
 Called by: admin/node_admin (peer requests), api (through service.protocol.Admin), node (run).
@@ -251,7 +251,8 @@ class Observation:
             "disk_full": environment.disk_full,
             "disk_slow": environment.health.record.is_stalled,
             "health": environment.health.record.describe(),
-            "unreachable": environment.health.record.unreachable,
+            "unheard": self._host.core.unheard_peers()[:PULSES_MAX],
+            "stopping": self._host.health.is_stopping,
             "disk": self.disk.summary(),
         }
 

@@ -38,7 +38,7 @@ from kvstore.operations import Batch, Cas, Delete, Get, Put
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups
-from kvstore.placement.model.safety import relies_on
+from kvstore.placement.model.safety import Standby, relies_on
 from kvstore.placement.reports import Answer, ShardReport, pack, report_shard, unpack_node, unpack_shard
 from kvstore.placement.service import PlacementService
 
@@ -55,6 +55,7 @@ class PlacementAccess(NodeAccess, Protocol):
     def known_keyspaces(self) -> Keyspaces: ...
     @property
     def keyspaces(self) -> KeyspaceAdmin: ...
+    async def pulses(self) -> dict[str, dict[str, Any] | None]: ...
     async def transfer(self, shard: int, node: str) -> dict[str, Any]: ...
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
@@ -244,8 +245,10 @@ class PlacementAdmin:
     async def _progress_here(self, *, name: str, host: bool = False) -> dict[str, Any]:
         service = self.placement_service
         nodes = {one.node: one.name for one in self.select(name, host=host)}
+        # Reports and gossip are seconds old, and `can_stop` must not count on a node that has just failed.
+        standby = standby_of(await self._node.pulses(), service.down_now())
         draining = nodes.keys() <= set(service.desired().draining.values())
-        progress = service.driver.drain_progress(*nodes, down=service.down_now())
+        progress = service.driver.drain_progress(*nodes, standby=standby)
         return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
 
     def check_removal(self, member: MemberRecord, removed: Collection[str], host: str = "") -> None:
@@ -387,3 +390,14 @@ class PlacementAdmin:
         except NotLeader:
             report = None
         return calls.Seen(pack(report) if report is not None else "")
+
+
+def standby_of(pulses: Mapping[str, Mapping[str, Any] | None], down: Collection[str]) -> Standby:
+    """What the nodes' own answers say about their votes. `pulses`: see admin/observation."""
+    answers = {node: pulse for node, pulse in pulses.items() if pulse is not None and not pulse.get("slow")}
+    failing = [node for node, pulse in answers.items() if pulse.get("stopping") or pulse.get("disk_slow")]
+    return Standby(
+        absent=frozenset({*down, *failing, *pulses.keys() - answers.keys()}),
+        unusable={node: {*pulse.get("failed", ()), *pulse.get("damaged", ())} for node, pulse in answers.items()},
+        unheard={node: set(pulse.get("unheard", ())) for node, pulse in answers.items()},
+    )

@@ -1,22 +1,19 @@
-"""Describes this node and its replicas, and checks readiness.
+"""Describes this node and its replicas.
 
-Invariant: only `ready` and `useful` contact other nodes, so the status is available without a quorum.
+Invariant: nothing here contacts another node, so the status is available without a quorum.
 Called by: admin/node_admin.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
-from contextlib import suppress
 from typing import Any
 
 from kvstore import __version__
-from kvstore import operations as ops
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.disk_report import DiskReport
 from kvstore.admin.health import Health
 from kvstore.admin.placement import PlacementAdmin
-from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.security import security_status
 from kvstore.base.shards import ReplicaRole, user_bounds
 from kvstore.host.driver import HostDriver
@@ -26,12 +23,9 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
-READY_TIMEOUT_MS = 1_000
-USEFUL_ATTEMPTS, USEFUL_TIMEOUT_MS = 3, 800  # together within a probe's 3 s
-
 
 class NodeStatus:
-    """Builds the node's status, shard list and readiness documents."""
+    """Builds the node's status and shard list."""
 
     def __init__(
         self,
@@ -152,34 +146,6 @@ class NodeStatus:
             "writes_per_second": writes,
             "log_bytes": replica.log.bytes_behind(replica.raw.last_index),
         }
-
-    async def ready(self) -> dict[str, Any]:
-        """Check that the disk has room, every known shard has a leader and a linearizable read succeeds."""
-        if self._environment.disk_full:
-            raise Unavailable("the disk is nearly full: this node rejects writes")
-        routes = self._router.routes()[2]
-        if not routes:
-            raise Unavailable("this node does not know any shard yet")
-        for route in routes:
-            if route.leader is None:
-                raise Unavailable(f"shard {route.id} has no leader known to this node")
-        await self._router.query("default", [ops.Get(0, routes[0].start or b"\0")], timeout_ms=READY_TIMEOUT_MS)
-        return {"ready": True, "shards": len(routes)}
-
-    async def useful(self) -> dict[str, Any]:
-        """Check that a linearizable read succeeds in some shard.
-
-        Invariant: one tenant's unavailable shard, or disks that fill together, never take every node out of service.
-        """
-        _, numbers, routes = self._router.routes()
-        names = {number: name for name, number in numbers.items()}
-        led = [route for route in routes if route.leader is not None and route.keyspace in names]
-        for route in self._environment.rng.sample(led, min(len(led), USEFUL_ATTEMPTS)):
-            with suppress(KVError):
-                read = [ops.Get(0, route.start or b"\0")]
-                await self._router.query(names[route.keyspace], read, timeout_ms=USEFUL_TIMEOUT_MS)
-                return {"ready": True, "shards": len(routes)}
-        raise Unavailable("this node cannot read from any shard")
 
 
 def _group_json(group: LargeGroup | None) -> dict[str, Any] | None:

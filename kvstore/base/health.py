@@ -56,7 +56,6 @@ class Reason(msgspec.Struct, frozen=True):
 class HealthRecord(msgspec.Struct, frozen=True):
     reasons: tuple[Reason, ...] = ()
     probation_ms: int = 0  # how much longer the node must stay healthy before it gets leaders again
-    unreachable: tuple[str, ...] = ()  # ids of the peers that others can reach and this node cannot
 
     @property
     def ailments(self) -> tuple[str, ...]:

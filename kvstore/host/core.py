@@ -553,6 +553,10 @@ class HostCore:
 
     # -- status -----------------------------------------------------------------------------------------------------
 
+    def unheard_peers(self) -> list[str]:
+        """The nodes that share a group with this one, and are silent, gone or not connected yet."""
+        return [node for node in self.peer_set.current if not self.liveness.is_alive(node)]
+
     def role_counts(self) -> dict[str, float]:
         counts: dict[str, float] = {role.name.lower(): 0 for role in Role}
         counts |= {"learner": 0, "failed": 0, "hibernating": 0}

@@ -28,7 +28,7 @@ STUCK_FLUSH_MS = 60_000  # whatever the peers' flushes take
 STALL_KEPT_MS = 10_000  # a slow disk stays in the record for this long, since it is idle between its writes
 CLOCK_CHECKS = 3  # when all clocks are set at once, the peers' new times take up to two checks to arrive
 UNREACHABLE_CHECKS = 3  # peers notice a death, or connect to a new process, at slightly different times
-DROPOUTS_MIN = 3  # fewer only delay the return of leaders
+DROPOUTS_MIN = 2  # a single one only delays the return of leaders
 ROUND_TRIP_MS_MAX = 1_000  # of vitals whose clock is used; half of it bounds the error
 
 
@@ -49,7 +49,7 @@ class HealthMonitor:
         self._probation = Probation()
         self._arrived_ms: dict[str, int] = {}  # of each peer's vitals
         self._check_at_ms = 0
-        self._stopping = False
+        self.is_stopping = False
         self._disk_full = False
         self._flushing_ms = self._flushed_ms = 0  # the age of the running flush, and the duration of the last one
         self._log_was_slow = False
@@ -67,7 +67,7 @@ class HealthMonitor:
         elif self._flushing_ms:
             self._flushing_ms, self._flushed_ms = 0, self._flushing_ms
         peers = self._core.peer_set.current
-        changed = self._absences.look(now_ms, peers, self._core.liveness.is_alive, self._is_stopping)
+        changed = self._absences.look(now_ms, peers, self._core.liveness.is_alive, self._has_announced_stop)
         if changed:
             present = self._absences.present
             self._health.peers = {node: one for node, one in self._health.peers.items() if node in present}
@@ -100,7 +100,7 @@ class HealthMonitor:
 
     def announce_stop(self) -> None:
         """Peers then pass no leaders to this node, and do not count its absence as a drop-out."""
-        self._stopping = True
+        self.is_stopping = True
         self._send_vitals(self._environment.clock.boot_ms())
 
     def has_seen_drop_out(self, node: str) -> bool:
@@ -108,7 +108,7 @@ class HealthMonitor:
         seen = self._absences.dropouts.get(node)
         return seen is not None and seen.left_ms(self._environment.clock.boot_ms()) > 0
 
-    def _is_stopping(self, node: str) -> bool:
+    def _has_announced_stop(self, node: str) -> bool:
         return node in self._health.peers and self._health.peers[node].stopping
 
     # -- the check
@@ -168,11 +168,9 @@ class HealthMonitor:
         reached = {node for vitals in self._health.peers.values() for node in vitals.reached}
         before = self._unreachable_checks
         self._unreachable_checks = Counter({one: before[one] + 1 for one in self._absences.missing if one in reached})
-        names = ", ".join(sorted(map(self._environment.name_of, self._unreachable())))
+        nodes = [node for node, checks in self._unreachable_checks.items() if checks >= UNREACHABLE_CHECKS]
+        names = ", ".join(sorted(map(self._environment.name_of, nodes)))
         return f"it cannot reach {names}, although other nodes can" if names else ""
-
-    def _unreachable(self) -> tuple[str, ...]:
-        return tuple([node for node, checks in self._unreachable_checks.items() if checks >= UNREACHABLE_CHECKS])
 
     def _dropouts(self, now_ms: int) -> tuple[int, dict[Ailment, str]]:
         """The remaining probation that more than half of the peers have imposed, and the reason if there is one."""
@@ -188,7 +186,7 @@ class HealthMonitor:
     def _publish(self, now_ms: int) -> None:
         imposed_ms, dropouts = self._dropouts(now_ms)
         reasons = tuple([Reason(kind, text) for kind, text in (self._found | dropouts).items()])
-        record = HealthRecord(reasons, max(imposed_ms, self._probation.left_ms(now_ms)), self._unreachable())
+        record = HealthRecord(reasons, max(imposed_ms, self._probation.left_ms(now_ms)))
         before, self._health.record = self._health.record, record
         for reason in reasons:
             if reason.kind not in before.ailments:
@@ -209,7 +207,7 @@ class HealthMonitor:
                 host=environment.config.labels.get("host", ""),
                 ailments=record.ailments,
                 recovering=record.severity == Severity.RECOVERING,
-                stopping=self._stopping,
+                stopping=self.is_stopping,
                 flush_ms=max(self._flushing_ms, self._flushed_ms),
                 missing=tuple(absences.missing[:NAMED_PEERS_MAX]),
                 reached=() if last is None else tuple([one for one in last.missing if one in absences.present]),

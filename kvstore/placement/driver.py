@@ -33,7 +33,7 @@ from kvstore.placement.execution.controller import HISTORY_MAX, OperatorControll
 from kvstore.placement.history import SAVE_SECONDS, History
 from kvstore.placement.model.observed import Health, NodeView, shard_view
 from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
-from kvstore.placement.model.safety import has_quorum, needs_any
+from kvstore.placement.model.safety import Standby, has_quorum, needs_any
 from kvstore.placement.model.view import View
 from kvstore.placement.replica_gc import gone
 from kvstore.placement.reports import NodeReport, ShardReport
@@ -530,15 +530,14 @@ class PlacementDriver:
     def _row(self, operator: Operator) -> dict[str, Any]:
         return operator.describe(self.view.now, self.view.name)
 
-    def drain_progress(self, *nodes: str, down: Collection[str] = ()) -> dict[str, Any]:
-        """Return the combined drain progress of nodes (ids), and whether they can stop together. `down`: see
-        `needs_any`."""
+    def drain_progress(self, *nodes: str, standby: Standby | None = None) -> dict[str, Any]:
+        """Return the combined drain progress of nodes (ids), and whether they can stop together."""
         view = self.view
         states = [drain_state(view, node) for node in nodes]
         unknown = sorted({shard for node in nodes for shard in self._unknown_on(node)})
         unheard = [one for one in view.nodes.values() if one.silent and one.health == Health.UP]
         blocked = [*(one for state in states for one in state.blocked), *((shard, UNKNOWN) for shard in unknown)]
-        needed_by = [*needs_any(view, nodes, down), *unknown]
+        needed_by = [*needs_any(view, nodes, standby or Standby()), *unknown]
         done = self.ready and all(state.done for state in states) and not unknown and not unheard
         estimates = [
             self._drains[node].seconds(view.now, state.work, state.movable) if node in self._drains else None

@@ -39,7 +39,9 @@ class FakeMeta:
 def credentials_in_memory(keyspaces, meta=None, root_tokens=("root-token",)):
     meta = meta or FakeMeta()
     config = SimpleNamespace(name="n1", root_tokens=root_tokens)
-    environment = SimpleNamespace(config=config, clock=meta, cluster_version=ClusterVersion(__version__))
+    environment = SimpleNamespace(
+        config=config, cluster_time=SimpleNamespace(clock=meta), cluster_version=ClusterVersion(__version__)
+    )
     admin = CredentialAdmin(environment, meta, meta, keyspaces)
     meta.dispatcher = Dispatcher(admin.handlers)
     return admin

@@ -71,7 +71,7 @@ async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
 
         def same() -> bool:
             replica = node.host.core.replicas.get(SHARD)  # None while it is made anew
-            healthy = replica is not None and not replica.failed and not replica.installing
+            healthy = replica is not None and not (replica.failed or replica.installing or replica.has_damage)
             return healthy and node.states.get(key) == leader.states.get(key) is not None
 
         await write(leader, 60)

@@ -363,8 +363,8 @@ async def test_a_short_silence_changes_no_leader(one_way: bool) -> None:
 
 
 @simulated
-async def test_a_cut_between_a_leader_and_one_member_moves_no_leadership() -> None:
-    """The member campaigns; the third one stands by the leader and calls it."""
+async def test_a_cut_between_a_leader_and_one_member_moves_the_leadership_once() -> None:
+    """The member campaigns in vain, since the third one stands by the leader. The leader then hands over to that."""
     async with World() as world:
         await spread(world)
         leader = leader_of(world, SHARD)
@@ -372,8 +372,10 @@ async def test_a_cut_between_a_leader_and_one_member_moves_no_leadership() -> No
         (third, cut_off) = world.others(leader)
         before = terms(world)
         world.network.partition([leader.node], [cut_off.node])
-        await asyncio.sleep(20 * TIMEOUT_SECONDS)
+        await asyncio.sleep(8 * TIMEOUT_SECONDS)
         assert terms(world)[SHARD] == before[SHARD]
+        await asyncio.sleep(30 * TIMEOUT_SECONDS)
+        assert (terms(world)[SHARD], leader_of(world, SHARD)) == (before[SHARD] + 1, third)
         assert isinstance(await _commit(world), Results)
         world.network.heal()
         await asleep(world)
@@ -625,7 +627,7 @@ async def test_a_cluster_of_many_groups_starts_and_sleeps() -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         await world.until(lambda: all(leader_of(world, group) for group in groups_of(world)))
-        assert loop.time() - began < 3 * TIMEOUT_SECONDS
+        assert loop.time() - began < 4 * TIMEOUT_SECONDS, "two randomized timeouts, since some group splits its vote"
         await world.until(lambda: all(len(awake(node)) <= 100 for node in running(world)), seconds=2 * TIMEOUT_SECONDS)
         assert any(map(awake, running(world))), "a hundred need not hurry"
         await asleep(world)

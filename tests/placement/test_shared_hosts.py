@@ -11,7 +11,7 @@ from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.filters import SHARED_HOST
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.model.observed import Health
-from kvstore.placement.model.safety import has_quorum, needs_any
+from kvstore.placement.model.safety import Standby, has_quorum, needs_any
 from kvstore.placement.schedulers.drain import drain, drain_state
 from kvstore.placement.schedulers.merge import plan_merge
 from kvstore.placement.schedulers.repair import repair
@@ -134,9 +134,9 @@ def test_a_new_keyspace_leaves_room_for_a_host_that_is_out_of_service(nodes, fou
 
 def test_which_shards_need_a_host():
     view = with_shards(picture("abcdef", hosts="xxyyzz", down="f"), "ace", "acf", "abc", "cde")
-    assert needs_any(view, "ab", down="") == [3, 4]
-    assert needs_any(view, "ef", down="") == []
-    assert needs_any(view, "ef", down="a") == [2, 3]
+    assert needs_any(view, "ab", Standby()) == [3, 4]
+    assert needs_any(view, "ef", Standby()) == []
+    assert needs_any(view, "ef", Standby(absent="a")) == [2, 3]
     view.stopped["a"] = frozenset({3})
-    assert needs_any(view, "ef", down="") == [3]
+    assert needs_any(view, "ef", Standby()) == [3]
     assert has_quorum(view, view.shards[3], "a") and not view.is_stable(3) and view.is_stable(2)

@@ -138,3 +138,35 @@ def test_late_reports_of_peers_do_not_backdate_a_first_stamp(behind: int, expect
     for node in ("n2", "n3"):
         time.on_peer_clock(node, WALL - behind)
     assert time.for_first_stamp() == expected
+
+
+@pytest.mark.parametrize(
+    ("others", "corrected"),
+    [
+        ({"b": -HOUR}, 0),  # a tie
+        ({"b": -HOUR, "c": -HOUR + 5}, -HOUR + 5),
+        ({"b": HOUR, "c": HOUR + 5}, HOUR),
+        ({"b": -HOUR, "c": HOUR}, 0),
+        ({"b": -900, "c": -900}, 0),
+        ({"b": -HOUR, "c": -HOUR, "d": 0}, 0),
+        ({"b1": HOUR, "b2": HOUR, "b3": HOUR, "c": 0}, 0),  # the first letter is the host
+        ({"a2": 0, "a3": 0, "b": -HOUR, "c": -HOUR}, -HOUR),
+    ],
+)
+def test_only_most_hosts_correct_the_local_clock(others, corrected):
+    time = ClusterTime(ClockAt(WALL), host="a")
+    for node, ahead in others.items():
+        time.on_measured(node, node[0], WALL + ahead)
+    assert (time.clock.wall_ms(), time.offset_ms()) == (WALL + corrected, -corrected)
+
+
+def test_neither_former_peers_nor_unmeasured_clocks_correct_it():
+    time = ClusterTime(ClockAt(WALL))
+    for node in "bc":
+        time.on_peer_clock(node, WALL + HOUR)
+    assert time.offset_ms() == 0
+    for node in "bc":
+        time.on_measured(node, "", WALL + HOUR)
+    assert time.offset_ms() == -HOUR
+    time.keep_only(["b"])
+    assert time.offset_ms() == 0

@@ -14,7 +14,9 @@ import aiohttp
 import pytest
 from aiohttp import WSCloseCode, WSMsgType
 
+from kvstore.base.health import Vitals
 from kvstore.base.limits import KIB, MIB, PEER_MESSAGE_BYTES_MAX
+from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 from kvstore.transport.frames import PART_BYTES_MAX, WEBSOCKET_BYTES_MAX, encode
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_dialer
@@ -336,10 +338,18 @@ async def test_a_pause_of_this_process_is_not_the_peers_silence(pair: tuple[Node
 async def test_beats_keep_an_idle_connection(pair: tuple[Node, Node]) -> None:
     one, two = pair
     received = two.transport.stats()[one.node]
-    await asyncio.sleep(FAST.beat_seconds * (FAST.silent_beats_max + 2))
-    assert received.frames_received > FAST.silent_beats_max
+    await until(lambda: received.frames_received > FAST.silent_beats_max + 1)
     assert one.transport.stats()[two.node].connects == 1
     assert not two.handler.messages
+
+
+async def test_only_the_newest_vitals_are_sent(pair: tuple[Node, Node]) -> None:
+    one, two = pair
+    old, new = Vitals(boot_ms=1), Vitals(boot_ms=2, ailments=("clock",), missing=("a", "b"))
+    for vitals in (old, new):
+        one.transport.send_vitals(two.node, vitals)
+    await two.handler.until_event("vitals", one.node, new)
+    assert ("vitals", one.node, old) not in two.handler.events
 
 
 async def test_evidence_is_repeated_while_it_lasts_and_stops_with_it(pair: tuple[Node, Node]) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN
 from kvstore.placement.model.operators import STEP_SECONDS_MAX, Kind, Operator, Plan, State, StepKind
 from kvstore.placement.model.safety import costs_quorum, danger
-from kvstore.placement.model.view import View
+from kvstore.placement.model.view import URGENT, View
 from kvstore.placement.schedulers import schedulers_of
 
 HISTORY_MAX = 500
@@ -120,6 +120,9 @@ class OperatorController:
         assert step is not None
         if step.kind in NEEDS_TARGET and not self.view.in_service(step.node):
             return f"{self.view.name(step.node)} is no longer in service"
+        balances = operator.plan.only_transfers and operator.plan.kind not in URGENT
+        if balances and not self.view.may_lead(step.node):
+            return f"{self.view.name(step.node)} is unhealthy or on probation"
         target = self.view.shards.get(operator.plan.target)
         if target is not None and target.end < self.view.shards[shard].start:
             return f"shard {target.id} has split and is no longer the left neighbour"

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from kvstore.base.health import STALLS
+from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.shares import Crowding
 from kvstore.placement.model.view import View
@@ -51,15 +53,38 @@ def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
         return "its disk is nearly full"
     if node.capacity_bytes <= 0:
         return None
-    part = (node.used_bytes + shard.data_bytes) / node.capacity_bytes
-    return "its disk is nearly full" if part > view.thresholds.disk_used_max else None
+    fits = node.used_bytes - node.reusable_bytes + shard.data_bytes <= _used_bytes_max(view, node)
+    return None if fits else "its disk is nearly full"
+
+
+def is_filling_up(view: View, node: NodeView) -> bool:
+    """Whether replicas should leave the node: halfway from where it receives no more to where it refuses writes."""
+    limit = (_used_bytes_max(view, node) + node.capacity_bytes - _free_bytes_min(node)) / 2
+    return node.disk_full or (node.capacity_bytes > 0 and node.used_bytes - node.reusable_bytes > limit)
+
+
+def _used_bytes_max(view: View, node: NodeView) -> float:
+    """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
+    capacity = node.capacity_bytes
+    return min(view.thresholds.disk_used_max * capacity, capacity - 1.25 * _free_bytes_min(node))
+
+
+def _free_bytes_min(node: NodeView) -> float:
+    """As in storage/disk_watch."""
+    return max(DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN * node.capacity_bytes)
+
+
+def stalled(view: View, shard: ShardView, node: NodeView) -> str | None:
+    """Unless every node is: slow disks everywhere must not stop repairs."""
+    is_alone = not STALLS.isdisjoint(node.ailments) and any(STALLS.isdisjoint(one.ailments) for one in view.serving())
+    return "its disk is slow" if is_alone else None
 
 
 def busy(view: View, shard: ShardView, node: NodeView) -> str | None:
     return BUSY if view.receiving[node.id] >= view.thresholds.receiving_max else None
 
 
-FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, disk_full)
+FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, disk_full, stalled)
 
 
 def veto(view: View, shard: ShardView, node: NodeView, *, away: str | None = None) -> str | None:

@@ -6,6 +6,7 @@ joint change then promotes it and removes the old one.
 
 from __future__ import annotations
 
+from kvstore.base.health import Ailment
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan, Step, StepKind
 from kvstore.placement.model.view import View
@@ -27,8 +28,12 @@ def make_plan(
 
 
 def successor(view: View, shard: ShardView, *, but: str) -> str | None:
-    """Choose a leader other than `but`: the healthiest serving voter with the fewest leaders."""
-    candidates = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
+    """Choose a leader other than `but`: the healthiest serving voter with the fewest leaders.
+
+    A node with damage is no choice: its replica may need the present leader's copy for its rebuild.
+    """
+    serving = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
+    candidates = [node for node in serving if Ailment.DAMAGE not in view.nodes[node].ailments]
 
     def rank(node: str) -> tuple[object, ...]:
         return not view.may_lead(node), view.nodes[node].severity, len(view.leaders[node]), view.load[node], node

@@ -9,8 +9,8 @@ Invariant: a plan that passes never puts two replicas on one node, keeps a servi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from kvstore.base.shards import keyspace_range
 from kvstore.placement.model.observed import ShardView
@@ -38,16 +38,28 @@ def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | No
     return None
 
 
-def needs_any(view: View, nodes: Collection[str], down: Collection[str]) -> list[int]:
-    """Return the shards that have a voter on these nodes, and no serving majority without them. `down`: nodes that
-    have stopped, which the view may not reflect yet."""
-    absent = {*nodes, *down}
-    return sorted(
-        shard.id
-        for shard in view.shards.values()
-        if any(node in nodes for node in shard.voters)
-        and sum(node not in absent and view.serves(shard, node) for node in shard.voters) < shard.quorum
-    )
+@dataclass(frozen=True, slots=True)
+class Standby:
+    """What is known of the nodes at this moment, which the view may not reflect yet. All are node ids."""
+
+    absent: Collection[str] = ()  # down, stopping, not answering, or with a stalled disk
+    unusable: Mapping[str, Collection[int]] = field(default_factory=dict)  # shards whose replica there cannot vote
+    unheard: Mapping[str, Collection[str]] = field(default_factory=dict)  # the peers that each node does not hear
+
+    def are_linked(self, one: str, other: str) -> bool:
+        return one not in self.unheard.get(other, ()) and other not in self.unheard.get(one, ())
+
+
+def needs_any(view: View, nodes: Collection[str], standby: Standby) -> list[int]:
+    """Return the shards that have a voter on these nodes, and without them no voter that reaches a serving majority."""
+
+    def survives(shard: ShardView) -> bool:
+        staying = [node for node in shard.voters if node not in nodes and node not in standby.absent]
+        able = [node for node in staying if view.serves(shard, node) and shard.id not in standby.unusable.get(node, ())]
+        return any(sum(standby.are_linked(leader, node) for node in able) >= shard.quorum for leader in able)
+
+    held = (shard for shard in view.shards.values() if any(node in nodes for node in shard.voters))
+    return sorted(shard.id for shard in held if not survives(shard))
 
 
 def unreported_keyspace(view: View, keyspaces: Iterable[int]) -> int | None:

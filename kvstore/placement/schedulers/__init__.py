@@ -4,7 +4,7 @@ A scheduler is a generator. The caller starts each plan (`View.begin`) before re
 accounts for the previous ones. It stops when there is nothing to do or a concurrency limit is reached.
 
     repair      fixes lost, missing and surplus replicas and interrupted additions, in the meta group too
-    drain       moves leaders, then replicas, off draining nodes
+    drain       moves leaders, then replicas, off draining nodes; `make_room` moves replicas off filling disks
     spread      separates replicas across zones and hosts
     split       splits large or busy shards
     scatter     spreads selected shards over all nodes, on request
@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 
 from kvstore.placement.model.operators import Plan
 from kvstore.placement.model.view import View
-from kvstore.placement.schedulers.drain import drain
+from kvstore.placement.schedulers.drain import drain, make_room
 from kvstore.placement.schedulers.leaders import balance_leaders
 from kvstore.placement.schedulers.load import balance_load
 from kvstore.placement.schedulers.merge import merge
@@ -34,7 +34,7 @@ from kvstore.placement.schedulers.spread import spread
 
 Scheduler = Callable[[View], Iterator[Plan]]
 
-ESSENTIAL: tuple[Scheduler, ...] = (repair, drain, spread, split, scatter)
+ESSENTIAL: tuple[Scheduler, ...] = (repair, drain, make_room, spread, split, scatter)
 """Always enabled."""
 BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load)
 """Enabled by the `rebalance` setting."""

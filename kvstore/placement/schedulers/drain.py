@@ -1,5 +1,5 @@
-"""Empties a draining node: leaders first, so that clients do not wait, then replicas. Also moves single replicas on
-request.
+"""Empties a draining node: leaders first, so that clients do not wait, then replicas. Also moves replicas off a
+disk that is filling up, and single replicas on request.
 
 Invariant: a replica is removed only after it has been replaced; otherwise the drain waits and reports why. The
            exception is a two-node cluster, where repair shrinks each shard to one replica (view.homes).
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvstore.base.errors import Unavailable
-from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, veto
+from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, is_filling_up, veto
 from kvstore.placement.model.moves import replace, successor, transfer
 from kvstore.placement.model.observed import Health, ShardView
 from kvstore.placement.model.operators import Kind, Plan
@@ -33,8 +33,22 @@ def drain(view: View) -> Iterator[Plan]:
         for shard in _idle(view, tuple(view.replicas[node.id])):
             if not view.has_room():
                 return
-            plan = _move(view, shard, node.id)
-            if plan is not None:
+            if shard.leader == node.id and successor(view, shard, but=node.id) is not None:
+                continue  # transfer the leadership first
+            if plan := _move(view, shard, node.id, f"{node.name} is being drained"):
+                yield plan
+
+
+def make_room(view: View) -> Iterator[Plan]:
+    """A follower stores every write, whether or not it has room. The largest replicas leave first."""
+    for node in [one for one in view.serving() if is_filling_up(view, one)]:
+        if all(is_filling_up(view, one) for one in view.serving()):
+            return
+        largest = sorted(view.replicas[node.id], key=lambda shard: (-view.shards[shard].data_bytes, shard))
+        for shard in _idle(view, tuple(largest)):
+            if not view.has_room():
+                return
+            if plan := _move(view, shard, node.id, f"the disk of {node.name} is filling up"):
                 yield plan
 
 
@@ -45,17 +59,14 @@ def _idle(view: View, shards: tuple[int, ...]) -> Iterator[ShardView]:
             yield known
 
 
-def _move(view: View, shard: ShardView, node: str) -> Plan | None:
+def _move(view: View, shard: ShardView, node: str, reason: str) -> Plan | None:
     if node not in shard.voters or shard.leader is None or len(shard.voters) > view.wanted(shard):
         return None  # repair removes surplus voters
-    if shard.leader == node and successor(view, shard, but=node) is not None:
-        return None  # transfer the leadership first
     if not can_send(view, shard):
         return None
     target = best_target(view, shard, away=node)
     if target is None:
         return None
-    reason = f"{view.name(node)} is being drained"
     plan = replace(view, shard, away=node, to=target.id, kind=Kind.DRAIN, reason=reason)
     return plan if danger(view, shard, plan) is None else None
 

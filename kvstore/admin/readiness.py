@@ -1,0 +1,94 @@
+"""Decides whether this node is ready for requests (`/readyz`).
+
+Invariant: a leader counts only if its node has just answered a linearizable read. A route keeps naming a dead leader
+           until another is elected, which may be never.
+Invariant: health is relative here too: disks that stall together never take every node out of service.
+Called by: admin/node_admin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from kvstore import operations as ops
+from kvstore.base.errors import KVError, Unavailable
+from kvstore.base.health import STALLS, Severity
+from kvstore.base.shards import ReplicaRole, Route
+from kvstore.host.driver import HostDriver
+from kvstore.router.router import ShardRouter
+from kvstore.wire.stream import LINEARIZABLE, Read
+
+READY_TIMEOUT_MS = 1_000
+USEFUL_ATTEMPTS, USEFUL_TIMEOUT_MS = 3, 800  # together within a probe's 3 s
+
+
+class Readiness:
+    def __init__(self, host: HostDriver, router: ShardRouter) -> None:
+        self._core = host.core
+        self._environment = host.environment
+        self._router = router
+
+    async def ready(self) -> dict[str, Any]:
+        """Check that the disk works, and that every known shard has a leader that answers. Raises Unavailable."""
+        if self._environment.disk_full:
+            raise Unavailable("the disk is nearly full: this node rejects writes")
+        self._check_disk()
+        routes = self._router.routes()[2]
+        if not routes:
+            raise Unavailable("this node does not know any shard yet")
+        for route in routes:
+            if route.leader is None:
+                raise Unavailable(f"shard {route.id} has no leader known to this node")
+        timeout_ms = int(READY_TIMEOUT_MS * self._environment.config.timeout_scale)
+        reads = [self._read(route, timeout_ms) for route in self._samples(routes)]
+        for outcome in await asyncio.gather(*reads, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+        return {"ready": True, "shards": len(routes)}
+
+    async def useful(self) -> dict[str, Any]:
+        """Check that a linearizable read succeeds in some shard. Raises Unavailable.
+
+        Invariant: one tenant's unavailable shard, or disks that fill together, never take every node out of service.
+        """
+        self._check_disk()
+        routes = self._router.routes()[2]
+        led = [route for route in routes if route.leader is not None]
+        for route in self._environment.rng.sample(led, min(len(led), USEFUL_ATTEMPTS)):
+            with suppress(Unavailable):
+                await self._read(route, USEFUL_TIMEOUT_MS)
+                return {"ready": True, "shards": len(routes)}
+        raise Unavailable("this node cannot read from any shard")
+
+    def _check_disk(self) -> None:
+        """A stalled node falls behind, and its watches with it."""
+        health = self._environment.health
+        healthier = sum(health.severity_of(node) < Severity.FAILING for node in health.peers)
+        if 2 * healthier > len(health.peers):
+            for reason in health.record.reasons:
+                if reason.kind in STALLS:
+                    raise Unavailable(f"this node is unhealthy: {reason.text}")
+
+    def _samples(self, routes: list[Route]) -> list[Route]:
+        """One shard for each leading node, and one for each set of voters that seems to lack a majority.
+
+        A leader that has lost its quorum announces nothing, while it may still answer for its other shards.
+        """
+        alive = dict(self._router.routing().nodes).keys() - map(self._environment.name_of, self._core.unheard_peers())
+        chosen: dict[object, Route] = {}
+        for route in routes:
+            voters = frozenset(name for name, _, role in route.replicas if role == ReplicaRole.VOTER)
+            chosen.setdefault(route.leader if 2 * len(voters & alive) > len(voters) else voters, route)
+        return list(chosen.values())
+
+    async def _read(self, route: Route, timeout_ms: int) -> None:
+        get = ops.Get(0, route.start or b"\0")
+        frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(ops.encode([get])))
+        try:
+            await self._router.send(route.keyspace, get, frame)
+        except KVError as error:
+            raise Unavailable(f"cannot read from shard {route.id}: {error.message}") from None

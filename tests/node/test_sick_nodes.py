@@ -1,0 +1,325 @@
+"""Whole simulated nodes that are up but unwell: who leads, who serves, and what the cluster says about itself."""
+
+import asyncio
+import dataclasses
+import functools
+import inspect
+import random
+
+import msgspec
+import pytest
+
+from jepsen.sim import swarm
+from jepsen.sim.cluster import SimCluster
+from jepsen.sim.loop import VirtualLoop
+from kvstore.base.errors import NotFound, Unavailable
+from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
+from kvstore.operations import Get, Put, encode
+from kvstore.testing.polling import until
+from kvstore.wire.stream import Mutate
+
+HOUR_MS = 3_600_000
+
+
+class Nodes:
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.names = list(cluster.machines)
+
+    def __getitem__(self, name):
+        return self.cluster.machines[name].node
+
+    async def on(self, name, work):
+        return await self.cluster.machines[name].process.spawn(work(self[name]), "request")
+
+    def but(self, *names):
+        return [name for name in self.names if name not in names]
+
+    def leader(self, shard=DEFAULT_SHARD):
+        return self.cluster.leader(shard)
+
+    def holders(self, shard=DEFAULT_SHARD):
+        return [name for name in self.names if shard in self[name].host.core.replicas]
+
+    def health(self, name):
+        return self[name].admin.status()["health"]
+
+    def ailments(self, name):
+        return [reason["kind"] for reason in self.health(name)["reasons"]]
+
+    def led_by(self, name):
+        return [group for group in self[name].host.core.replicas if self[name].host.leads(group)]
+
+    def cut(self, name, *others):
+        ends = [(self.cluster.end_of(name), self.cluster.end_of(other)) for other in others]
+        pairs = [*ends, *(pair[::-1] for pair in ends)]
+        self.cluster.network.cut(pairs)
+        return functools.partial(self.cluster.network.heal, pairs)
+
+    async def put(self, name, value=b"v", *, session=b"", timeout_ms=2_000):
+        """Through that node, as REST does."""
+        put = Put(1, b"k", value)
+        frame = Mutate(0, 0, 0, timeout_ms, session, 0, 0, msgspec.Raw(encode([put])))
+        return await self.on(name, lambda node: node.admin._router.send(1, put, frame))
+
+    async def get(self, name, timeout_ms=2_000):
+        results = await self.on(
+            name, lambda node: node.admin._router.query("default", [Get(0, b"k")], timeout_ms=timeout_ms)
+        )
+        return results[0][0].value
+
+    async def ready(self, name, *, partial=False):
+        try:
+            return (await self.on(name, lambda node: node.admin.ready(partial=partial)))["ready"]
+        except Unavailable:
+            return False
+
+    async def can_stop(self, name):
+        progress = await self.on(self.leader(META_SHARD), lambda node: node.admin.placement.drain_progress(name))
+        return progress["can_stop"]
+
+    async def create(self, keyspace, through):
+        await self.on(through, lambda node: node.admin.keyspaces.create(keyspace, None))
+
+    def stall_state(self, name):
+        self[name].host.environment.state_store.write_frozen = lambda *_, **__: None
+
+
+def simulated_nodes(count=3, joining=0):
+    """Runs the test on a settled cluster with the default timeouts."""
+
+    def decorate(scenario):
+        async def settled(cluster, parameters):
+            await cluster.begin()
+            for _ in range(joining):
+                await cluster.start_until_it_serves(cluster.join(), forget=None)
+            await asyncio.sleep(15)
+            await scenario(Nodes(cluster), **parameters)
+
+        def test(**parameters):
+            options = dataclasses.replace(
+                swarm.draw(1, ("register",), ()), nodes=count, latency_seconds=(0.001, 0.002), loss=0.0, skew_ms=0,
+                tick_ms=50, heartbeat_ms=100, election_ms=1_000, flush_ms=1_000, read_mode="index",
+            )  # fmt: skip
+            loop = VirtualLoop()
+            try:
+                cluster = SimCluster(loop, options, random.Random(1))
+                loop.run_until_complete(settled(cluster, parameters))
+                assert cluster.crashes == []
+            finally:
+                loop.end()
+
+        signature = inspect.signature(scenario)
+        test.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
+        return test
+
+    return decorate
+
+
+@simulated_nodes()
+async def test_a_node_whose_state_file_stalls_gives_way(nodes):
+    sick = nodes.leader()
+    nodes.stall_state(sick)
+    await nodes.put(sick)
+    await until(lambda: not nodes.led_by(sick), seconds=10)
+    await asyncio.sleep(20)
+    assert (nodes.ailments(sick), nodes.led_by(sick)) == (["slow_flush"], [])
+    assert not await nodes.ready(sick)
+    assert not await nodes.ready(sick, partial=True)
+    for name in nodes.but(sick):
+        assert (nodes.health(name)["state"], await nodes.ready(name)) == ("healthy", True)
+        assert not await nodes.can_stop(name)
+    assert await nodes.can_stop(sick)
+
+
+@pytest.mark.slow
+@simulated_nodes()
+async def test_nothing_moves_if_every_state_file_stalls(nodes):
+    leader = nodes.leader()
+    term = nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.term
+    for name in nodes.names:
+        nodes.stall_state(name)
+    await nodes.put(leader)
+    await asyncio.sleep(70)
+    for name in nodes.names:
+        assert (nodes.ailments(name), await nodes.ready(name)) == (["slow_flush"], True)
+    assert nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.term == term
+
+
+@simulated_nodes()
+async def test_leaders_move_to_the_node_that_reaches_both_ends_of_a_cut_link(nodes):
+    await nodes.create("second", "n1")
+    one = nodes.leader()
+    other, middle = nodes.but(one)
+    heal = nodes.cut(one, other)
+    await until(lambda: len(nodes.led_by(middle)) == 3, seconds=10)
+    await asyncio.sleep(10)
+    assert [nodes.ailments(name) for name in (one, other, middle)] == [["unreachable"], ["unreachable"], []]
+    assert other in nodes.health(one)["reasons"][0]["text"]
+    for name in nodes.names:
+        assert await nodes.ready(name)
+        await nodes.put(name)
+    assert not await nodes.can_stop(middle)
+    assert await nodes.can_stop(one)
+    heal()
+    await until(lambda: nodes.led_by(one) or nodes.led_by(other), seconds=20)
+
+
+@simulated_nodes(joining=1)
+async def test_a_node_that_shares_no_group_with_the_leader_reaches_it_through_a_replica(nodes):
+    (outsider,) = nodes.but(*nodes.holders())
+    await nodes.put(outsider)
+    leader = nodes.leader()
+    heal = nodes.cut(outsider, leader)
+    assert await nodes.get(outsider, timeout_ms=5_000) == b"v"
+    for second in range(20):
+        await nodes.put(outsider, b"%d" % second, timeout_ms=500)
+        assert await nodes.get(outsider, timeout_ms=500) == b"%d" % second
+        await asyncio.sleep(1)
+    heal()
+    await asyncio.sleep(10)
+    await nodes.put(outsider)
+    await asyncio.sleep(3)
+    relayed = [nodes[name].metrics.stream_forwarded for name in nodes.names]
+    await nodes.put(outsider)
+    assert [nodes[name].metrics.stream_forwarded for name in nodes.names] == relayed
+
+
+@simulated_nodes()
+async def test_a_forwarded_request_leaves_a_paused_leader_once_another_is_elected(nodes):
+    leader = nodes.leader()
+    other = nodes.but(leader)[0]
+    await nodes.put(other)
+    nodes.cluster.pause(leader)
+    loop = asyncio.get_running_loop()
+    writing = asyncio.ensure_future(nodes.put(other, b"w", session=b"s" * 16, timeout_ms=30_000))
+    await until(lambda: nodes.leader() not in (leader, None), seconds=3)
+    elected_at = loop.time()
+    await writing
+    assert loop.time() - elected_at < 0.5
+
+
+@simulated_nodes()
+async def test_a_dead_node_makes_no_other_unhealthy(nodes):
+    nodes.cluster.pause("n3")
+    for _ in range(20):
+        await asyncio.sleep(1)
+        assert [nodes.health(name)["state"] for name in ("n1", "n2")] == ["healthy"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["pause", "kill", "partition"])
+@simulated_nodes()
+async def test_a_node_that_keeps_dropping_out_waits_longer_each_time(nodes, fault):
+    cluster, loop = nodes.cluster, asyncio.get_running_loop()
+    for number in range(5):
+        await nodes.create(f"space{number}", "n1")
+    victim = nodes.but(nodes.leader(META_SHARD))[0]
+    waits = []
+    for _ in range(4):
+        await until(lambda: nodes.led_by(victim), seconds=60)
+        if fault == "partition":
+            end = nodes.cut(victim, *nodes.but(victim))
+        else:
+            getattr(cluster, fault)(victim)
+            end = functools.partial(cluster.resume if fault == "pause" else cluster.start, victim)
+        await asyncio.sleep(6)
+        end()
+        began = loop.time()
+        await asyncio.sleep(3)
+        assert nodes.ailments(victim) == (["dropouts"] if waits else [])
+        assert [nodes.health(name)["state"] for name in nodes.but(victim)] == ["healthy"] * 2
+        await until(lambda: nodes.led_by(victim), seconds=60)
+        waits.append(loop.time() - began)
+    assert all(wait >= least for wait, least in zip(waits, (5, 10, 20, 40), strict=True)), waits
+
+
+@simulated_nodes()
+async def test_a_graceful_restart_is_no_drop_out(nodes):
+    assert await nodes.cluster.stop("n3")
+    await asyncio.sleep(3)
+    await nodes.cluster.start_until_it_serves("n3", forget=None)
+    for _ in range(5):
+        await asyncio.sleep(1)
+        assert nodes.health("n3")["state"] == "healthy"
+
+
+@pytest.mark.parametrize("offset_ms", [8 * HOUR_MS, -8 * HOUR_MS])
+@simulated_nodes()
+async def test_the_store_keeps_the_time_of_most_clocks(nodes, offset_ms):
+    sick = nodes.leader()
+    right = nodes[nodes.but(sick)[0]].clock
+    await nodes.put(sick)
+    nodes[sick].clock.offset_ms = offset_ms
+    for _ in range(40):
+        await asyncio.sleep(0.25)
+        assert abs((await nodes.put(sick)).stamp - right.wall_ms()) < 100
+    assert (nodes.ailments(sick), nodes.led_by(sick)) == (["clock"], [])
+    assert abs(nodes[sick].host.environment.cluster_time.clock.wall_ms() - right.wall_ms()) < 100
+    nodes[sick].clock.offset_ms = 0
+    await until(lambda: nodes.health(sick)["state"] == "recovering", seconds=2)
+    await until(lambda: nodes.health(sick)["state"] == "healthy", seconds=7)
+
+
+@simulated_nodes()
+async def test_clocks_that_are_all_set_at_once_make_no_node_unhealthy(nodes):
+    for name in nodes.names:
+        nodes[name].clock.offset_ms = HOUR_MS
+    for _ in range(20):
+        await asyncio.sleep(0.5)
+        assert [nodes.health(name)["state"] for name in nodes.names] == ["healthy"] * 3
+
+
+@pytest.mark.slow
+@simulated_nodes(joining=1)
+async def test_replicas_leave_a_full_disk_and_stay_away(nodes):
+    full = nodes.leader()
+    nodes.cluster.machines[full].full = True
+    await until(lambda: not nodes.led_by(full), seconds=3)
+    await until(lambda: not nodes[full].host.core.replicas, seconds=30)
+    await asyncio.sleep(20)
+    assert (nodes.ailments(full), nodes[full].host.core.replicas) == (["disk_full"], {})
+    await nodes.put(full)
+
+
+@simulated_nodes(joining=2)
+async def test_a_node_is_not_ready_while_a_route_names_a_dead_leader(nodes):
+    await nodes.create("second", "n1")
+    await asyncio.sleep(5)
+    shard = max(group for name in nodes.names for group in nodes[name].host.core.replicas)
+    await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
+    spared = [name for name in nodes.holders(shard) if name != nodes.leader(shard)]
+    doomed = [nodes.leader(shard), min(spared, key=lambda name: name in nodes.holders())]
+    assert len(set(doomed) & set(nodes.holders())) <= 1, "the default keyspace must keep its majority"
+    nodes.cluster.kill(*doomed)
+    for _ in range(3):
+        await asyncio.sleep(2)
+        for name in nodes.but(*doomed):
+            assert (await nodes.ready(name), await nodes.ready(name, partial=True)) == (False, True)
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@simulated_nodes()
+async def test_can_stop_knows_of_a_failure_at_once(nodes, fault):
+    failing, other = nodes.but(nodes.leader(META_SHARD))
+    assert await nodes.can_stop(other)
+    getattr(nodes.cluster, fault)(failing)
+    assert not await nodes.can_stop(other)
+
+
+@pytest.mark.parametrize("leads", [False, True])
+@simulated_nodes()
+async def test_a_freshly_partitioned_node_denies_no_keyspace(nodes, leads):
+    driver = nodes.leader(META_SHARD)
+    alone = driver if leads else nodes.but(driver)[0]
+
+    async def find(name):
+        return await nodes.on(alone, lambda node: node.admin.keyspaces.find(name))
+
+    with pytest.raises(NotFound):
+        await find("new")
+    nodes.cut(alone, *nodes.but(alone))
+    if leads:
+        await asyncio.sleep(1.05)  # before an election timeout, nobody else can create one
+    outcomes = await asyncio.gather(*(find("new") for _ in range(20)), return_exceptions=True)
+    assert {type(outcome) for outcome in outcomes} == {Unavailable}
