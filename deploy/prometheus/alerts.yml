@@ -22,6 +22,16 @@ groups:
           description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
           runbook: docs/alerts.md#kvstorenodenotscraped
 
+      - alert: KvstoreNodeUnhealthy
+        # Full and damaged disks have alerts of their own. A fault that comes and goes still counts as lasting.
+        expr: max_over_time(kvstore_unhealthy{reason!~"disk_full|damage"}[1m]) == 1
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} is unhealthy: {{ $labels.reason }}"
+          description: "It passes its leaderships to healthier nodes, and the cluster may not survive another failure. kvctl doctor gives the details."
+          runbook: docs/alerts.md#kvstorenodeunhealthy
+
       - alert: KvstoreNoLeader
         expr: kvstore_shards{kind="leaderless"} > 0
         for: 30s

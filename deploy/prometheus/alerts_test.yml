@@ -36,6 +36,23 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: "{}", value: 0}]
 
+  - name: a node is unhealthy
+    interval: 10s
+    input_series:
+      - {series: 'kvstore_unhealthy{job="kvstore",instance="n1",reason="slow_flush"}', values: "0 1 1 0 1 1 0 0 1 1 0 1 1 0 1x10"}
+      - {series: 'kvstore_unhealthy{job="kvstore",instance="n2",reason="slow_log"}', values: "0 1 1 0x21"}
+      - {series: 'kvstore_unhealthy{job="kvstore",instance="n3",reason="disk_full"}', values: "1x24"}
+    alert_rule_test:
+      - {alertname: KvstoreNodeUnhealthy, eval_time: 100s, exp_alerts: []}
+      - alertname: KvstoreNodeUnhealthy
+        eval_time: 140s
+        exp_alerts:
+          - exp_labels: {severity: warn, job: kvstore, instance: n1, reason: slow_flush}
+            exp_annotations:
+              summary: "n1 is unhealthy: slow_flush"
+              description: "It passes its leaderships to healthier nodes, and the cluster may not survive another failure. kvctl doctor gives the details."
+              runbook: docs/alerts.md#kvstorenodeunhealthy
+
   - name: a node is down
     interval: 10s
     input_series:

@@ -80,6 +80,15 @@ def incomplete_keyspaces(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
     return sorted(set.intersection(*reports)) if reports else []
 
 
+def reasons_of(node: Mapping[str, Any]) -> dict[str, str]:
+    """The texts of a node's health record by kind, from its status or its row in a status update."""
+    return {one["kind"]: one["text"] for one in (node.get("health") or {}).get("reasons", ())}
+
+
+def titled(name: str, host: str | None) -> str:
+    return f"{name} on host {host}" if host else name
+
+
 def is_replacing(member: Mapping[str, Any], statuses: Iterable[Mapping[str, Any]]) -> bool:
     """Whether the member runs but does not answer, because it waits to replace its lost data directory."""
     return any(member.get("node_id") in status.get("replacing", ()) for status in statuses)

@@ -597,6 +597,7 @@ class FakeAdmin:
                 "round_trip_ms": 0.25 if number == 1 else None,
                 "state_age_ms": 1_234 if number == 1 else None,
                 "heard_age_ms": 17 if number == 1 else None,
+                "ailments": [] if number == 1 else None,
             }
             for number, name in enumerate(sorted(self.known_members), 1)
         ]

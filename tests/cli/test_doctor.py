@@ -16,6 +16,7 @@ import pytest
 from rich.console import Console
 
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.base.health import Ailment, HealthRecord, Reason
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence
 from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
@@ -135,6 +136,24 @@ def test_a_node_in_trouble(field: str, value: Any, expected: tuple[str, str]) ->
     one = evidence()
     one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, field: value}
     assert checks(one) == [expected]
+
+
+@pytest.mark.parametrize("kind", [*(kind for kind in Ailment if kind != Ailment.DAMAGE), "of_a_later_release"])
+def test_every_reason_of_a_health_record_is_reported_with_the_host(kind):
+    one = evidence()
+    record = HealthRecord((Reason(kind, "the reason's text"),), 5_000)
+    fields = {"disk_slow": record.is_stalled, "disk_full": kind == "disk_full", "labels": {"host": "h7"}}
+    one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, **fields, "health": record.describe()}
+    (finding,) = diagnose(one)
+    assert finding.level != REMARK
+    assert "n2 on host h7" in finding.what
+    assert kind == "disk_full" or "the reason's text" in finding.what + finding.why
+
+
+def test_probation_is_a_remark():
+    one = evidence()
+    one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, "health": HealthRecord((), 4_200).describe()}
+    assert checks(one) == [("probation", REMARK)]
 
 
 def test_replicas_that_are_broken_behind_or_missing() -> None:

@@ -137,7 +137,7 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
 def test_a_skipped_check_fails_the_command_unless_it_is_allowed(monkeypatch):
     async def gather(_):
         found = evidence()
-        found.skipped.append(Skipped(("credential",), "it needs the admin role"))
+        found.skipped.append(Skipped(("credential",), "GET /v1/tokens failed"))
         return found
 
     monkeypatch.setattr("kvstore.cli.diagnosis.doctor.gather", gather)

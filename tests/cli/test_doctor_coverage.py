@@ -83,6 +83,7 @@ ARCHIVE = {"location": "/a", "age_limit_seconds": 300, "keyspaces": [CUT]}
 ALERTS = {
     "KvstoreNodeDown": ("node_down", killed),
     "KvstoreNodeNotScraped": ("node_down", lambda: killed(heal=False)),
+    "KvstoreNodeUnhealthy": ("dropouts", lambda: node_with(health={"reasons": [{"kind": "dropouts", "text": "…"}]})),
     "KvstoreNoLeader": ("no_leader", lambda: replica(leader=None)),
     "KvstoreLeaderChanges": ("leader_changes", lambda: counting("leaderships", 5_000)),
     "KvstoreReplicaStopped": ("replica_failed", lambda: replica(problem="corrupt")),

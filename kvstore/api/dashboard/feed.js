@@ -127,6 +127,9 @@ const newestFirst = (a, b) => b.at_ms - a.at_ms; // events of disk damage can ar
 const findingsOf = (node) => node.disk?.findings ?? [];
 const unrepaired = (node) => findingsOf(node).filter((one) => !one.repaired_ms);
 
+const reasonsOf = (node) => node.health?.reasons ?? [];
+const AILMENTS = { clock: "clock off", unreachable: "link cut", dropouts: "unsteady" };
+
 function stateOf(node) {
   if (node.state === "dead" || node.state === "left") return { text: node.state, level: "bad", up: false };
   if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "unreachable", level: "bad", up: false };
@@ -134,6 +137,7 @@ function stateOf(node) {
   if (node.disk_full) return { text: "disk full", level: "bad", up: true };
   if (unrepaired(node).length) return { text: "disk damaged", level: "bad", up: true };
   if (node.disk_slow) return { text: "disk slow", level: "warning", up: true };
+  if (reasonsOf(node).length) return { text: AILMENTS[reasonsOf(node)[0].kind] ?? "unhealthy", level: "warning", up: true };
   if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "recovering", level: "warning", up: true };
   if (node.slow) return { text: "slow", level: "warning", up: true };
   if (node.draining) return { text: "draining", level: "warning", up: true };

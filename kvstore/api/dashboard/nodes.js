@@ -21,7 +21,7 @@ function issues() {
     if (findingsOf(node).length && !unrepaired(node).length) add("warning", `${node.name}: disk damage repaired`, () => byId("damage").scrollIntoView({ block: "center" }));
     if (isScrubOverdue(node)) add("warning", `${node.name}: scrub overdue`, show);
     const off = (node.clock_ms ?? median) - median;
-    if (Math.abs(off) > WARN.clock_ms) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
+    if (Math.abs(off) > WARN.clock_ms && node.state.text !== AILMENTS.clock) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
     if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
     if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: fsync p99 ${millis(node.fsync_p99_ms)}`, show);
   }
@@ -81,9 +81,14 @@ function meter(share, text, { level = "meter", tint } = {}) {
 
 const isSelf = (node) => node.name === cluster.hello?.node;
 const roundTrip = (node) => [millis(node.state.up ? node.round_trip_ms : null)];
+function healthNotes(node) {
+  if (reasonsOf(node).length) return reasonsOf(node).map((reason) => reason.text);
+  return node.health?.probation_seconds ? [`no leaders for ${duration(node.health.probation_seconds * 1000)}`] : [];
+}
+
 const NODE_CELLS = [
-  ["Node", (node) => [el("span", { class: "name" }, el("i", { tint: tintOf(node.place) }), node.name, isSelf(node) && el("span", { class: "self" }, "this node")), el("span", { class: "where" }, node.address)], (node) => [node.name, node.address, isSelf(node)]],
-  ["State", (node) => [el("span", { class: `pill ${node.state.level}`, title: node.state_age_ms === null ? "" : `for ${duration(node.state_age_ms)}` }, node.state.text)], (node) => [node.state.text]],
+  ["Node", (node) => [el("span", { class: "name" }, el("i", { tint: tintOf(node.place) }), node.name, isSelf(node) && el("span", { class: "self" }, "this node")), ...[node.address, node.labels.host].filter(Boolean).map((text) => el("span", { class: "where" }, text))], (node) => [node.name, node.address, node.labels.host, isSelf(node)]],
+  ["State", (node) => [el("span", { class: `pill ${node.state.level}`, title: node.state_age_ms === null ? "" : `for ${duration(node.state_age_ms)}` }, node.state.text), ...healthNotes(node).map((text) => el("span", { class: "scrub" }, text))], (node) => [node.state.text, healthNotes(node)]],
   ["Zone", (node) => [node.labels.zone ?? NONE], (node) => [node.labels.zone]],
   ["Leaders", (node, most) => [meter(node.leaders / most.leaders, count(node.leaders), { tint: tintOf(node.place) })], (node, most) => [node.leaders, most.leaders]],
   ["Replicas", (node, most) => [meter(node.replicas / most.replicas, count(node.replicas), { tint: tintOf(node.place) })], (node, most) => [node.replicas, most.replicas]],

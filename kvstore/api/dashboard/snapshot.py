@@ -178,6 +178,7 @@ def node_rows(
                 "draining": place.get("draining", False),
                 "disk_full": place.get("disk_full", False) or bool((pulse or {}).get("disk_full")),
                 "disk_slow": bool((pulse or {}).get("disk_slow")),
+                "health": (pulse or {}).get("health"),  # None before version 0.5
                 "disk": (pulse or {}).get("disk"),  # damage and the scrub; None before version 0.5
                 "security_warnings": (pulse or {}).get("security_warnings", []),
                 "capacity_bytes": place.get("capacity_bytes", 0),

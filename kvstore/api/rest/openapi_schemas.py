@@ -12,6 +12,7 @@ from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.damage import Repair
 from kvstore.base.errors import REASONS, Code, Retry
+from kvstore.base.health import Ailment
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
@@ -94,8 +95,15 @@ def _status_schemas() -> Json:
         "age_limit_seconds": seconds | {"description": "The age at which a pass is overdue; 0 if the scrub is off."},
     }
     disk = _object({"findings": {"type": "array", "items": reference("DiskFinding")}, "scrub": _object(scrub)})
+    reason = _object({"kind": {"type": "string", "enum": [kind.value for kind in Ailment]}, "text": _TEXT})
+    health: dict[str, Json] = {
+        "state": {"type": "string", "enum": ["healthy", "recovering", "unhealthy"]},
+        "reasons": {"type": "array", "items": reason},
+        "probation_seconds": _COUNT | {"description": "How much longer the node gets no leaders."},
+    }
+    optional = {"disk": disk | {"description": "Absent before 0.5."}, "health": _object({}, health, closed=False)}
     return {
-        "Status": _object({"name": _TEXT}, {"disk": disk | {"description": "Absent before 0.5."}}, closed=False),
+        "Status": _object({"name": _TEXT}, optional, closed=False),
         "DiskFinding": _object(finding),
     }
 
@@ -441,6 +449,11 @@ def _member_schema() -> Json:
             "round_trip_ms": or_null("number", "Smoothed round-trip time of this node's probes"),
             "state_age_ms": or_null("integer", "How long the member has been in this state"),
             "heard_age_ms": or_null("integer", "Time since the member last answered this node's probe"),
+            "ailments": {
+                "type": ["array", "null"],
+                "items": _TEXT,
+                "description": "The kinds of reason in its health record; null unless this node hears it as a peer",
+            },
         },
         closed=False,
     )

@@ -18,7 +18,16 @@ import click
 
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.admin.placement import can_stop, drain, host_option, path_of, scatter, undrain
-from kvstore.cli.cluster_status import NodeView, ShardView, incomplete_keyspaces, is_replacing, node_view, shard_views
+from kvstore.cli.cluster_status import (
+    NodeView,
+    ShardView,
+    incomplete_keyspaces,
+    is_replacing,
+    node_view,
+    reasons_of,
+    shard_views,
+    titled,
+)
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Reached, reach_all
@@ -60,7 +69,10 @@ async def status(target: Target) -> None:
         unchecked.append("the member list")
     damaged = [view.name for view in views if view.awaits_repair]
     incomplete = incomplete_keyspaces(view.raw for view in views)
-    healthy = not (unchecked or damaged or incomplete) and bool(shards) and all(shard.leader for shard in shards)
+    unhealthy = [view for view in views if reasons_of(view.raw)]
+    healthy = (
+        not (unchecked or damaged or unhealthy or incomplete) and bool(shards) and all(shard.leader for shard in shards)
+    )
     if target.json:
         print_json(
             {
@@ -85,6 +97,8 @@ async def status(target: Target) -> None:
     for view in views:
         if view.up and not view.raw:
             note(f"no details of {view.name}: {view.note}")
+    for view in unhealthy:
+        note(f"{titled(view.name, view.raw.get('host'))} is unhealthy: {'; '.join(reasons_of(view.raw).values())}")
     if damaged:
         note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
     if orphans:
@@ -142,6 +156,8 @@ def _node_row(
     state = reached.state
     if view.name in replacing:
         state = "replacing"
+    elif reasons_of(view.raw):
+        state = "unhealthy"
     elif not view.up and reached.member.get("state") in ("suspect", "dead", "left"):
         state = str(reached.member["state"])
     led = view.leads if view.raw else [shard.id for shard in shards if shard.leader == view.name]
@@ -172,9 +188,10 @@ def _number(values: Any, name: str) -> int | None:
 async def members(target: Target) -> None:
     """List the cluster's members and their states.
 
-    This is the gossip view of the node that answers. FOR is the time in the current state, RTT the probe round-trip
-    time, and HEARD the time since the last reply. INCARNATION increases when a node restarts or refutes a report that
-    it is down. Narrow terminals omit some columns; -o json includes all fields.
+    This is the gossip view of the node that answers, with the kinds of ill health that its peers report. FOR is the
+    time in the current state, RTT the probe round-trip time, and HEARD the time since the last reply. INCARNATION
+    increases when a node restarts or refutes a report that it is down. Narrow terminals omit some columns; -o json
+    includes all fields.
     """
     async with target.rest() as rest:
         content = await rest.get("/v1/members")
@@ -193,7 +210,7 @@ def _member_row(row: Mapping[str, Any]) -> tuple[Any, ...]:
     heard = _seconds(row.get("heard_age_ms"))
     return (
         row.get("name"),
-        row.get("state"),
+        ", ".join([str(row.get("state")), *(row.get("ailments") or ())]),
         duration_text(_seconds(row.get("state_age_ms"))),
         row.get("address"),
         round_trip_text(row.get("round_trip_ms")),

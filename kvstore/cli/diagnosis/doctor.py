@@ -13,7 +13,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from statistics import median_low
 from typing import Any
 
 import click
@@ -24,7 +23,14 @@ from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.cli import failure
 from kvstore.cli.cluster_status import incomplete_keyspaces, is_replacing
-from kvstore.cli.diagnosis import doctor_backups, doctor_damage, doctor_recent, doctor_refusals, doctor_workflows
+from kvstore.cli.diagnosis import (
+    doctor_backups,
+    doctor_damage,
+    doctor_health,
+    doctor_recent,
+    doctor_refusals,
+    doctor_workflows,
+)
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, Skipped, gather, shards_text
 from kvstore.cli.diagnosis.observed import NodeSeen, ShardSeen, Trouble
@@ -36,7 +42,6 @@ from kvstore.placement.model.observed import NodeView
 from kvstore.placement.model.view import homes, meta_voters_wanted
 from kvstore.recovery.findings import listing
 
-CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 
@@ -87,7 +92,8 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _missing,
         _lagging,
         _apply_lag,
-        _clocks,
+        doctor_health.records,
+        doctor_health.clocks,
         _slow,
         _overload,
         doctor_backups.archives,
@@ -201,7 +207,7 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="node_replacing",
                 level=WARNING,
-                what=f"node {node.name} ({node.row['address']}) has lost its data directory, and is replacing itself",
+                what=f"node {node.name} ({node.place}) has lost its data directory, and is replacing itself",
                 why="it runs, but serves nothing until every shard has confirmed a majority without its old replicas",
                 next=[
                     f"do not remove {node.name}, and keep its files; its log says what it waits for",
@@ -218,7 +224,7 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="node_down",
             level=WARNING if node.is_up else BAD,
-            what=f"node {node.name} ({node.row['address']}) {how}{since}",
+            what=f"node {node.name} ({node.place}) {how}{since}",
             why=f"it holds {counted(held, 'replica')}; another node failure may make shards unavailable" + replaced,
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
@@ -233,7 +239,7 @@ def _late(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="node_slow",
                 level=WARNING,
-                what=f"node {node.name} ({node.row['address']}) is slow to answer",
+                what=f"node {node.name} ({node.place}) is slow to answer",
                 why="its statistics took more than 0.5 s; it is overloaded, distant, or has just stopped",
                 next=["kvctl top  # check its load and round-trip time", f"on {node.name}: top -H; vmstat 1"],
             )
@@ -249,7 +255,7 @@ def _disks(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="disk",
             level=BAD if row["disk_full"] else WARNING,
-            what=f"the disk of {node.name} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
+            what=f"the disk of {node.title} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
             why=f"{free} of {bytes_text(row['capacity_bytes'])} free; the node rejects writes below 5% (or 1 GiB)",
             next=[
                 f"delete keys, then: kvctl defrag {node.name}",
@@ -427,23 +433,6 @@ def _apply_lag(evidence: Evidence) -> Iterator[Finding]:
             )
 
 
-def _clocks(evidence: Evidence) -> Iterator[Finding]:
-    """Compare with the median, because the answering node's clock may be the wrong one."""
-    known = {node.name: node.row["clock_ms"] for node in evidence.observed.nodes.values()}
-    offsets = {name: int(ms) for name, ms in known.items() if ms is not None}
-    middle = median_low(offsets.values()) if offsets else 0
-    for name, ms in offsets.items():
-        off = ms - middle
-        if abs(off) > WARN.clock_ms:
-            yield Finding(
-                check="clock",
-                level=BAD if abs(off) >= CLOCK_MS_BAD else WARNING,
-                what=f"the clock of {name} is {abs(off) / 1_000:.1f} s {'ahead' if off > 0 else 'behind'}",
-                why="compared with the median of all nodes; write timestamps must agree to within a few seconds",
-                next=[f"on {name}: timedatectl status; chronyc tracking"],
-            )
-
-
 def _slow(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         stall, fsync = node.row["stall_p99_ms"] or 0.0, node.row["fsync_p99_ms"] or 0.0
@@ -455,15 +444,7 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
                 why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
                 next=[f"on {node.name}: top -H; vmstat 1"],
             )
-        if node.row.get("disk_slow"):  # not reported by version 0.1
-            yield Finding(
-                check="disk_slow",
-                level=WARNING,
-                what=f"the disk of {node.name} is stalled or unusually slow: the node is transferring its leaderships",
-                why="a log write took more than 2 seconds within the last 10 seconds",
-                next=[f"on {node.name}: iostat -x 1; dmesg | tail", f"kvctl node drain {node.name} --wait"],
-            )
-        elif fsync > WARN.fsync_ms:
+        if fsync > WARN.fsync_ms and not node.row.get("disk_slow"):
             yield Finding(
                 check="fsync",
                 level=WARNING,

@@ -40,7 +40,7 @@ OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
 OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
 OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "host_majority")
-OF_STATS = ("clock", "stall", "fsync", "disk_slow")
+OF_STATS = ("clock", "stall", "fsync", "disk_slow", "unreachable", "dropouts")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
 OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases", "restore_unfinished")
 OF_RUNS = ("runs_paused", "runs_unserved", "runs_late")
@@ -61,7 +61,7 @@ class Skipped:
     why: str
     remedy: str = "run kvctl doctor again when the cluster answers"
     node: str = ""  # empty: for the whole cluster
-    accepted: bool = False  # the caller chose to leave it out
+    accepted: bool = False  # the caller chose to leave it out, by a flag, the keyspace or the token
 
 
 @dataclass(slots=True)
@@ -172,7 +172,8 @@ async def _runs(target: Target, evidence: Evidence, caller: Mapping[str, Any]) -
     prefixes = [field_bytes(one, "prefix") for one in caller["grants"] if one["keyspace"] == target.keyspace]
     if caller["authentication"] and caller["role"] != "admin" and not any(map(ROOT.startswith, prefixes)):
         why = f"reading runs requires the grant {target.keyspace}:read:{ROOT.decode()}"
-        evidence.skipped.append(Skipped(OF_RUNS, why, "kvctl doctor --token-file FILE  # a token with that grant"))
+        remedy = "kvctl doctor --token-file FILE  # a token with that grant"
+        evidence.skipped.append(Skipped(OF_RUNS, why, remedy, accepted=True))
         return
     seconds = target.timeout or GATHER_SECONDS
     try:
@@ -190,7 +191,8 @@ async def _credentials(rest: Rest, evidence: Evidence, caller: Mapping[str, Any]
         evidence.credentials = await _get(rest, evidence, "/v1/tokens", ("credential",)) or []
     else:
         why = "listing credentials requires the admin role"
-        evidence.skipped.append(Skipped(("credential",), why, "kvctl doctor --token-file FILE  # an admin's token"))
+        remedy = "kvctl doctor --token-file FILE  # an admin's token"
+        evidence.skipped.append(Skipped(("credential",), why, remedy, accepted=True))
 
 
 def _own_certificate(path: Path, evidence: Evidence) -> None:

@@ -17,6 +17,8 @@ import orjson
 
 from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.damage_text import unrepaired_shards
+from kvstore.base.health import Ailment
+from kvstore.cli.cluster_status import reasons_of, titled
 from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, is_unavailable
 
@@ -39,6 +41,11 @@ class Trouble(IntEnum):
     LEADERLESS = 4
 
 
+AILMENT_TEXTS: Mapping[str, str] = {
+    Ailment.CLOCK: "clock off",
+    Ailment.UNREACHABLE: "link cut",
+    Ailment.DROPOUTS: "unsteady",
+}
 TROUBLES = {
     Trouble.NONE: "well",
     Trouble.LEARNING: "a replica is being added",
@@ -60,6 +67,20 @@ class NodeSeen:
     leaders: int = 0
     replicas: int = 0
     unrepaired: frozenset[int] = frozenset()  # the shards whose replicas here are damaged
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """Why it is unhealthy, by kind. Nodes older than 0.5 give no reasons."""
+        return reasons_of(self.row)
+
+    @property
+    def title(self) -> str:
+        return titled(self.name, self.row["labels"].get("host"))
+
+    @property
+    def place(self) -> str:
+        host = self.row["labels"].get("host")
+        return f"{self.row['address']} on host {host}" if host else str(self.row["address"])
 
     @property
     def is_refilling(self) -> bool:
@@ -225,6 +246,8 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
         return seen("disk damaged", "bad")
     if row.get("disk_slow"):  # not reported by version 0.1
         return seen("disk slow", "warning")
+    if reasons := reasons_of(row):
+        return seen(AILMENT_TEXTS.get(next(iter(reasons)), "unhealthy"), "warning")
     if row["failed"] or row["damaged"]:
         return seen("replica failed" if row["failed"] else "healing", "warning")
     if row.get("slow"):  # not reported before version 0.4
