@@ -102,7 +102,7 @@ class HostCore:
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
         config = environment.config
         self._election_ticks = election_ticks = election_ticks_of(config)
-        self.liveness = Liveness(silent_ticks_max=election_ticks)
+        self.liveness = Liveness(silent_ticks_max=election_ticks, tick_ms=config.tick_ms)
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
@@ -147,8 +147,8 @@ class HostCore:
 
     # -- input -----------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, heard: Callable[[str], int]) -> list[str]:
-        """Tick the awake groups and return the nodes that just became silent. For `heard`, see `Liveness.tick`."""
+    def tick(self, now_ms: int, heard: Callable[[str], int]) -> list[tuple[str, PeerEvent]]:
+        """Tick the awake groups and return the changes of the peers. For `heard`, see `Liveness.tick`."""
         expired = self.deadlines.sweep(now_ms)
         if expired:
             self.environment.metrics.proposals_expired += expired
@@ -156,19 +156,18 @@ class HostCore:
             self.environment.slow.on_expired(expired, queues)
         hibernation = self.hibernation
         self._settle_stopped()
-        silent = []
-        for node, event in self.liveness.tick(heard):
-            self.read_rounds.on_liveness()
-            self._mark_all(hibernation.on_node(node, event))
-            if event is PeerEvent.SILENT:
-                silent.append(node)
+        changes = self.liveness.tick(heard)
+        for node, event in changes:
+            if event is not PeerEvent.OVERDUE:
+                self.read_rounds.on_liveness()
+                self._mark_all(hibernation.on_node(node, event))
         self._mark_all(hibernation.tick())
         self.campaign_limiter.tick()
         self.upkeep.tick(now_ms)
         self.gets.tick(now_ms)
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
-        return silent
+        return changes
 
     def excuse_delayed(self, delays: Callable[[str], int]) -> None:
         """Keep leaders in place while their heartbeats wait behind a large message. Call before `tick`."""
@@ -307,6 +306,10 @@ class HostCore:
             if self.hibernation.wake_without_quorum(replica):
                 self.mark(replica)
         return orphans
+
+    def peer_overdue(self, node: str) -> list[tuple[int, int]]:
+        """Like `peer_gone`, but the node may still run. A campaign succeeds only if a majority misses it too."""
+        return self._orphaned_by(node, self.replicas)
 
     def founded(self) -> list[int]:
         """Newly bootstrapped groups whose first voter is local. It can campaign without waiting for a timeout."""

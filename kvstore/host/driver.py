@@ -30,6 +30,7 @@ from kvstore.host.flush import Flusher
 from kvstore.host.health import HealthMonitor
 from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
+from kvstore.host.liveness import PeerEvent
 from kvstore.host.outbox import Outbox
 from kvstore.host.reads.rounds import ASK_ALL_MS
 from kvstore.host.repair import Repairs
@@ -450,7 +451,7 @@ class HostDriver:
         with self._guard:
             if self._transport is not None:
                 self.core.excuse_delayed(self._transport.delays)
-            silent = self.core.tick(now_ms, heard)
+            changes = self.core.tick(now_ms, heard)
             self.health.tick(now_ms)
             self.flusher.tick(now_ms)
             self.repairs.tick(now_ms)
@@ -458,8 +459,13 @@ class HostDriver:
             self._destroy_removed(now_ms)
             if not self.flusher.in_flight:
                 self.lifecycle.split_apply.delete_unwanted()
-        for node in silent:
-            logger.info("peer %s has been silent for an election timeout", self.environment.name_of(node))
+        for node, event in changes:
+            if event is PeerEvent.SILENT:
+                logger.info("peer %s has been silent for an election timeout", self.environment.name_of(node))
+            elif event is PeerEvent.OVERDUE:
+                with self._guard:
+                    orphans = self.core.peer_overdue(node)
+                self._schedule_campaigns(orphans, node, "has stopped answering")
         self._schedule_tick()  # relative to now: missed ticks are skipped
         self.schedule_iteration()
 
@@ -513,11 +519,9 @@ class HostDriver:
             orphans = self.core.peer_gone(node)
         self._schedule_campaigns(orphans, node)
 
-    def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str) -> None:
+    def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str, why: str = "exited or restarted") -> None:
         if orphans:
-            logger.info(
-                "peer %s exited or restarted; %d groups need a new leader", self.environment.name_of(node), len(orphans)
-            )
+            logger.info("peer %s %s; %d groups need a new leader", self.environment.name_of(node), why, len(orphans))
             self._campaigns.on_peer_crash(orphans, now=self._loop.time())
         self._arm_campaign_timer(0.0)
         self.schedule_iteration()

@@ -85,8 +85,10 @@ class HealthMonitor:
             return
         now_ms = self._environment.clock.boot_ms()
         self._health.peers[node], self._arrived_ms[node] = vitals, now_ms
-        if vitals.echo_ms and 0 <= (round_trip_ms := now_ms - vitals.echo_ms) <= ROUND_TRIP_MS_MAX:
-            self._environment.cluster_time.on_measured(node, vitals.host, vitals.wall_ms + round_trip_ms // 2)
+        if vitals.echo_ms and (round_trip_ms := now_ms - vitals.echo_ms) >= 0:
+            self._core.liveness.on_round_trip(node, round_trip_ms)
+            if round_trip_ms <= ROUND_TRIP_MS_MAX:
+                self._environment.cluster_time.on_measured(node, vitals.host, vitals.wall_ms + round_trip_ms // 2)
         if vitals.probation_ms and not self._health.record.probation_ms:
             self._publish(now_ms)  # before the placement driver hands this node a leader
 

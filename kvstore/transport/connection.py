@@ -86,7 +86,6 @@ class PeerConnection:
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
         self._open = True
-        self._sent = False  # data was sent since the last keepalive
         self._heard = True
         self._progress_at = channel.progress_at  # as of the last beat
         self._silent_beats = 0
@@ -147,10 +146,8 @@ class PeerConnection:
 
         It counts calls rather than time, so a pause of *this* process is not mistaken for a silent peer.
         """
-        if not self._sent:
-            self._beat_due = True
-            self._flush_soon()
-        self._sent = False
+        self._beat_due = True  # even after recent traffic, so that no gap is longer than one interval
+        self._flush_soon()
         if not self._heard and self._channel.progress_at != self._progress_at:
             self._heard = True
             self._stats.heard += 1
@@ -257,7 +254,6 @@ class PeerConnection:
             size += added
             messages += some
         removed, self._removed = self._removed, []
-        self._sent = self._sent or bool(messages) or bool(removed)
         self._beat_due = False
         self.queued_bytes -= size
         frame = encode(messages, removed, self._vitals)

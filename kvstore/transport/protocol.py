@@ -88,7 +88,7 @@ class PeerTransport(Protocol):
     def heard(self, node: str) -> int:
         """A counter of traffic from the node, to poll for liveness.
 
-        While connected, it grows at least once every two `beat_seconds`.
+        While connected, it grows at least once every `beat_seconds`, or every two before 0.5.0.
         """
 
     def delays(self, node: str) -> int:

@@ -29,7 +29,7 @@ class TransportSettings:
     backoff_seconds_min: float = 0.02
     backoff_seconds_max: float = 0.25  # reconnecting after a restart must not take longer than an election
     steady_seconds: float = 1.0  # a connection that lasted this long is redialled immediately
-    beat_seconds: float = BEAT_SECONDS  # traffic at least every 2 intervals; sleeping groups rely on it
+    beat_seconds: float = BEAT_SECONDS  # the longest gap in the traffic; sleeping groups rely on it
     silent_beats_max: int = 16  # silent keepalive intervals before the connection is closed
     farewell_seconds_max: float = 0.5  # how long a close waits for the peer's answer
 
