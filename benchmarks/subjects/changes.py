@@ -21,6 +21,7 @@ from kvstore.client import Client, KVError
 from kvstore.testing.process_cluster import ProcessCluster
 
 PROBE_SECONDS = 0.01
+STEADY_SECONDS = 12  # after the last fault; a node that was recently slow gets the whole election timeout
 PUTS_PER_SECOND = 500
 DEAD_AFTER_SECONDS = 5
 COLUMNS = ["Duration, s", "Put p99, ms", "Slowest put, ms", "Failed puts"]
@@ -60,6 +61,8 @@ async def _recovery(pid: int, fault: signal.Signals, puts: Sequence[Call]) -> fl
 
 
 async def _fail_kvstore(cluster: ProcessCluster, fault: signal.Signals) -> float:
+    if fault == signal.SIGSTOP:
+        await asyncio.sleep(STEADY_SECONDS)
     leader = cluster[await cluster.leader()]
     async with cluster.client(timeout=clusters.TIMEOUT_SECONDS) as kv:
         seconds = await _recovery(leader.pid, fault, [partial(kv.put, b"probe", b"1")])

@@ -373,6 +373,9 @@ class Dispatcher:
     def on_slow(self, link: Link) -> None:
         self._requeue(link)
 
+    def on_quiet(self, link: Link) -> None:
+        self._keeper.look_past(link, self.routes)
+
     def _requeue(self, link: Link) -> None:
         queued, link.queued = link.queued, []
         self._again(queued)

@@ -74,7 +74,8 @@ DIAL_SECONDS = 1.5  # includes the handshakes
 DIAL_SECONDS_MAX = 6.0  # after timeouts: when many clients connect at once, abandoned TLS handshakes add load
 DIAL_PATIENCE_SECONDS = 0.25  # operations wait this long for a connection before they try another node
 PING_SECONDS = 0.5
-SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is ready when a new leader is
+PONG_SECONDS = 0.1  # beyond the time that connecting took; the client then asks other nodes who leads
+SILENCE_SECONDS = 1.5  # unless another node reports a new leader first
 SLOW_BYTES_PER_SECOND = 1 * MIB  # assumed for uploads, because nodes before 0.4 do not report their progress
 RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
@@ -137,6 +138,9 @@ class LinkOwner(Protocol):
 
     def on_slow(self, link: Link) -> None:
         """Connecting continues, but `link.queued` should not wait for it."""
+
+    def on_quiet(self, link: Link) -> None:
+        """Frames are in flight, and the node is late with the answer to a ping. See `Link.is_quiet`."""
 
     def on_results(self, link: Link, flight: Flight, reply: Results | Written, now: float) -> None: ...
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None: ...
@@ -216,6 +220,8 @@ class Link:
         self._opened: list[asyncio.Future[None]] = []  # of wait_open
         self._heard = 0.0  # loop time of the last message, or of the first frame after an idle period
         self._pinged = False  # since then
+        self._pong_check: asyncio.TimerHandle | None = None
+        self._connect_seconds = 0.0
         self._check: asyncio.TimerHandle | None = None
         self._check_at = 0.0
 
@@ -228,6 +234,11 @@ class Link:
     def usable(self) -> bool:
         """Open, or worth waiting for: it has neither failed nor been slow to connect."""
         return self.state is State.OPEN or (self.failures == 0 and not self._slow and self.state is not State.CLOSED)
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether frames are in flight and a ping is unanswered. That ends after `silence_max` at the latest."""
+        return self._pinged and bool(self.flights)
 
     @property
     def forwards(self) -> bool:
@@ -409,11 +420,12 @@ class Link:
         connection: Connection | None = None
         writer: asyncio.Task[None] | None = None
         patience = self._loop.call_later(DIAL_PATIENCE_SECONDS, self._on_slow)
+        began = self._loop.time()
         try:
             async with asyncio.timeout(self._dial_seconds):
                 connection = await self._connector.dial(self.address)
                 welcome = await self._greet(connection)
-            self._connection = connection
+            self._connection, self._connect_seconds = connection, self._loop.time() - began
             self._open(welcome)
             writer = asyncio.ensure_future(self._write(connection))
             await deliver(connection, self._on_message)
@@ -655,9 +667,15 @@ class Link:
             self.drop(f"no response for {silence:.1f} s")
             return
         if silence >= PING_SECONDS * 0.9:
+            if not self._pinged and self.flights:
+                self._pong_check = self._loop.call_later(PONG_SECONDS + self._connect_seconds, self._check_pong)
             self._pinged = True
             self._post(encode(Ping(self._next_id())))
-        self._arm_check(now)
+        self._arm_check(now if self._pinged else self._heard)
+
+    def _check_pong(self) -> None:
+        if self.is_quiet and progress_at(self._connection) <= self._heard:
+            self._owner.on_quiet(self)
 
     def silence_max(self) -> float:
         """The silence limit in seconds. It grows with the bytes in flight, which delay pings, and with each failure, in
@@ -666,6 +684,8 @@ class Link:
         return SILENCE_SECONDS * (1 + self.failures) + self.flight_bytes / SLOW_BYTES_PER_SECOND
 
     def _stop_check(self) -> None:
+        if self._pong_check is not None:
+            self._pong_check.cancel()
         if self._check is not None:
             self._check.cancel()
             self._check = None

@@ -2,7 +2,10 @@
 
 Polling starts one second after the first operation, so short-lived clients skip it. It fails over to another node.
 
-Invariant: at most one refresh and one long poll are in flight.
+A paused node keeps its connections open. While one is quiet, the keeper follows another node's routes, and drops the
+connection as soon as one of its shards has a new leader.
+
+Invariant: at most one refresh and one long poll are in flight, and one more poll while a node is quiet.
 Invariant: refreshes are at least REFRESH_PAUSE_SECONDS apart, and polls LISTEN_PAUSE_SECONDS.
 Invariant: an idle client without watches sends no requests.
 """
@@ -12,12 +15,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 from kvstore.base.errors import KVError
 from kvstore.client.link import Link
 from kvstore.client.nodes import Nodes
 from kvstore.client.retry import backoff_seconds
+from kvstore.client.routes import RouteTable
 from kvstore.wire.stream import Routes
 
 REFRESH_PAUSE_SECONDS = 0.05
@@ -27,6 +32,7 @@ LISTEN_AFTER_SECONDS = 1.0  # delay from first use, or from the end of an idle p
 LISTEN_SECONDS = 10.0  # poll duration, and thus the time to notice a silent node
 LISTEN_PAUSE_SECONDS = 0.1
 LISTEN_FAILED_SECONDS = 1.0  # delay after a rejected poll
+QUIET_POLL_MS = 250  # the quiet node may have answered meanwhile
 
 
 class RouteKeeper:
@@ -53,6 +59,7 @@ class RouteKeeper:
         self._source: Link | None = None  # the node that issued `_version`
         self._version = 0
         self._shunned: Link | None = None  # the last node that rejected a poll
+        self._looking: asyncio.Task[None] | None = None
 
     def refresh(self) -> None:
         """Start a refresh unless one is running."""
@@ -116,6 +123,36 @@ class RouteKeeper:
         self._source = link
         self._version = answer.version
         return True
+
+    # -- a quiet node
+
+    def look_past(self, quiet: Link, routes: RouteTable) -> None:
+        if self._looking is None or self._looking.done():
+            self._looking = self._spawn(self._look_past(quiet, routes))
+
+    async def _look_past(self, quiet: Link, routes: RouteTable) -> None:
+        led = [route.id for route in routes if route.leader == quiet.node]
+
+        def has_moved() -> bool:
+            return any(route is not None and route.leader not in (None, quiet.node) for route in map(routes.get, led))
+
+        for link in self._nodes.to_ask():
+            if led and quiet.is_quiet and link is not quiet and await link.wait_open(STAGGER_SECONDS):
+                with suppress(KVError, TimeoutError):
+                    await self._follow(link, until=lambda: has_moved() or not quiet.is_quiet)
+            if quiet.is_quiet and has_moved():
+                quiet.drop("it does not answer, and another node has taken over")
+
+    async def _follow(self, link: Link, *, until: Callable[[], bool]) -> None:
+        """Returns early if the node is of no use, or if it is the quiet one under another address."""
+        version = 0
+        while not until():
+            answer = await link.get_routes(ASK_SECONDS, version=version, wait_ms=QUIET_POLL_MS if version else 0)
+            if not self._learn(answer):
+                return
+            if answer.version == version:
+                await asyncio.sleep(REFRESH_PAUSE_SECONDS)  # it may not support long polls
+            version = answer.version
 
     # -- long polling
 

@@ -199,6 +199,49 @@ async def test_a_forwarded_request_leaves_a_paused_leader_once_another_is_electe
     assert loop.time() - elected_at < 0.5
 
 
+@pytest.mark.parametrize("idle_seconds", [0, 5])
+@simulated_nodes()
+async def test_a_client_resumes_within_the_election_timeout_after_a_steady_leader_freezes(nodes, idle_seconds):
+    loop = asyncio.get_running_loop()
+    async with nodes.cluster.client(random.Random(1), timeout=30) as kv:
+        await kv.incr("count")
+        await asyncio.sleep(idle_seconds)
+        nodes.cluster.pause(nodes.leader())
+        began = loop.time()
+        assert await kv.incr("count") == 2
+        assert loop.time() - began < 0.9
+
+
+def terms(nodes):
+    return max(nodes[name].host.core.replicas[DEFAULT_SHARD].raw.term for name in nodes.names)
+
+
+async def pause_leader(nodes, seconds):
+    leader = nodes.leader()
+    await nodes.put(leader, timeout_ms=5_000)
+    nodes.cluster.pause(leader)
+    await asyncio.sleep(seconds)
+    nodes.cluster.resume(leader)
+    await asyncio.sleep(1)
+
+
+@simulated_nodes()
+async def test_a_busy_leader_gets_the_whole_election_timeout(nodes):
+    before = terms(nodes)
+    for seconds in (0.3, 0.5, 0.85, 0.85, 0.6, 0.85, 0.85):
+        await pause_leader(nodes, seconds)
+    assert terms(nodes) == before
+
+
+@simulated_nodes()
+async def test_a_distant_leader_gets_the_whole_election_timeout(nodes):
+    before, model = terms(nodes), nodes.cluster.latency_model
+    model.latency_seconds_min = model.latency_seconds_max = 0.2
+    await asyncio.sleep(3)
+    await pause_leader(nodes, 0.8)
+    assert terms(nodes) == before
+
+
 @simulated_nodes()
 async def test_a_dead_node_makes_no_other_unhealthy(nodes):
     nodes.cluster.pause("n3")
