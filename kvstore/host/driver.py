@@ -126,8 +126,7 @@ class HostDriver:
         self.schedule_iteration()
 
     async def hand_over(self) -> None:
-        """Before a stop: transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
-        self.health.announce_stop()
+        """Transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
         handed: list[Replica] = []
         for replica in list(self.core.replicas.values()):
             gone = [peer for peer, node in replica.node_of.items() if self.core.liveness.is_gone(node)]

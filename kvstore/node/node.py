@@ -655,6 +655,7 @@ class Node:
         self._stopping = True
         try:
             if self._admin is not None and not self._killed and (not self.fatal.done() or self._is_file_damaged):
+                self.host.health.announce_stop()
                 await self.host.hand_over()
                 if self.etcd is not None:
                     await self.etcd.drain()
