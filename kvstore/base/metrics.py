@@ -147,6 +147,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("auth_denials", "kvstore_auth_denials", "Requests refused for lack of a grant or role."),
     ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
     ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
+    ("audit_diverted", "kvstore_audit_diverted", "Audit lines sent to the node's log because --audit-log took none."),
     ("tls_handshakes_failed", "kvstore_tls_handshakes_failed", "Incoming TLS handshakes that failed or timed out."),
     ("tls_plaintext_opened", "kvstore_tls_plaintext_opened",
      "Incoming connections that used plaintext although this node has TLS."),
@@ -203,6 +204,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "",
         "Age of the oldest unsynced log write. Above 2, the node transfers its leaderships.",
     ),
+    "kvstore_output_dropped_lines": ("", "Log lines dropped because nobody read them. Workers report it too."),
     "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
     "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
@@ -275,6 +277,7 @@ _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as coun
         "kvstore_keyspace_cost",
         "kvstore_keyspace_refused_operations",
         "kvstore_keyspace_shed_cost",
+        "kvstore_output_dropped_lines",
         "kvstore_peer_bytes",
         "kvstore_scrub_bytes",
         "kvstore_scrub_passes",
@@ -334,7 +337,7 @@ class Metrics:
         self.auth_failures = 0
         self.auth_denials = 0
         self.auth_anonymous = 0
-        self.audit_dropped = 0
+        self.audit_dropped = self.audit_diverted = 0
         self.tls_handshakes_failed = 0
         self.tls_plaintext_opened = 0
         self._init_histograms()
