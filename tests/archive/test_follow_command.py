@@ -84,7 +84,7 @@ def test_a_log_that_nobody_reads_stops_no_cut(follow):
             kv.put("b", "1")
             follower.terminate()
             assert follower.wait(SECONDS_MAX) == 0 and "b" in contents()
-        assert b"dropped, because the log was not read" in os.read(pipe, 1 << 20)
+        assert os.read(pipe, 1 << 20).endswith(b" stopped\n")
     finally:
         os.close(pipe)
         os.unlink("follower.log")

@@ -1,55 +1,39 @@
 """The log of the commands that write cuts: one line on stderr per event.
 
-Invariant: a log that is closed, full or not read does not stop the archive. Its lines are dropped.
+Invariant: a log that is closed, full or not read does not stop the archive. See system/queued_output.
 """
 
 from __future__ import annotations
 
 import logging
-import select
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from kvstore.base.times import format_ms
-from kvstore.cli.render import counted, visible
-
-PATIENCE_SECONDS = 1.0  # with a reader that has kept up so far
-LINE_BYTES_MAX = 4_000  # a pipe that is writable takes 4,096 without blocking
+from kvstore.cli.render import visible
+from kvstore.cli.server.logs import notice_record
+from kvstore.system.queued_output import queue_stream
 
 logger = logging.getLogger("kvstore.archive")
 
 
 class _LogLines(logging.Handler):
-    def __init__(self) -> None:
-        super().__init__()
-        self._dropped = 0
+    def format(self, record: logging.LogRecord) -> str:
+        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
+        return f"{format_ms(int(record.created * 1_000))} {level}{visible(record.getMessage())}"
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not _is_writable(0 if self._dropped else PATIENCE_SECONDS):
-            self._dropped += 1
-            return
-        time = format_ms(int(record.created * 1_000))
-        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
-        text = f"{time} {level}{visible(record.getMessage())}"
-        if self._dropped:
-            text = f"{time} warning: {counted(self._dropped, 'line')} dropped, because the log was not read\n{text}"
-            self._dropped = 0
         with suppress(OSError):
             # Unlike click.echo, print goes through a progress bar, which then moves below the line.
-            print(text.encode()[:LINE_BYTES_MAX].decode(errors="ignore"), file=sys.stderr, flush=True)
-
-
-def _is_writable(seconds: float) -> bool:
-    try:
-        return bool(select.select([], [sys.stderr], [], seconds)[1])
-    except (OSError, TypeError, ValueError):  # Windows, or a stream without a file descriptor
-        return True
+            print(self.format(record), file=sys.stderr, flush=True)
 
 
 @contextmanager
 def log_lines(lowest: int = logging.INFO) -> Iterator[None]:
     handler, level = _LogLines(), logger.level
+    if output := queue_stream("stderr"):
+        output.notice = lambda lines: handler.format(notice_record(lines))
     logger.addHandler(handler)
     logger.setLevel(lowest)
     try:

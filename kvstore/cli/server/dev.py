@@ -32,6 +32,7 @@ from kvstore.cli.server.dev_processes import (
 from kvstore.cli.server.dev_security import DevSecurity
 from kvstore.cli.server.dev_view import LiveView, PlainView, View, what_to_try
 from kvstore.system.child_process import describe_exit
+from kvstore.system.queued_output import queue_stream
 
 POLL_SECONDS = 0.5
 STATUS_SECONDS = 1.0
@@ -78,6 +79,7 @@ def dev(
     nodes: int, port: int, data: Path | None, log_level: str, etcd_listen: tuple[str, ...] = (), **files: Path | None
 ) -> None:
     """Run a local development cluster."""
+    queue_stream("stderr")
     security = DevSecurity(**{name: path.absolute() for name, path in files.items() if path})
     try:
         security.check(HOST)
@@ -99,6 +101,7 @@ class Dev:
     def __init__(self, planned: list[NodeProcess], *, title: str) -> None:
         self.nodes = Nodes(planned, on_exit=self._on_exit)
         self.title = title
+        self._output = queue_stream("stdout")
         self._security = planned[0].security
         self._headers = self._security.headers()
         self.stop_requested = asyncio.Event()  # first signal
@@ -153,6 +156,8 @@ class Dev:
         """Update the view until a stop is requested or all nodes have exited."""
         examples_shown = False
         async for pictures in self._poll():
+            if self._output is not None and self._output.error is not None:  # as in `kvstore dev | head`
+                raise self._output.error
             for line in changes(self.pictures, pictures, self._security.scheme):
                 self.view.say(line)
             self.pictures = pictures

@@ -17,6 +17,8 @@ from typing import Any, TextIO
 
 import orjson
 
+from kvstore.system.queued_output import plain_notice, queue_stream
+
 _STANDARD = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
@@ -88,10 +90,17 @@ def _plain(value: Any) -> Any:
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else str(value)
 
 
+def notice_record(lines: int) -> logging.LogRecord:
+    return logging.LogRecord("kvstore.log", logging.WARNING, "", 0, plain_notice(lines), None, None)
+
+
 def configure(*, node: str, form: str, level: str, stream: TextIO | None = None) -> logging.Handler:
-    """Log records at `level` and above to stderr or `stream`. Returns the installed handler."""
+    """Log records at `level` and above to stderr, which then never blocks, or to `stream`. Returns the handler."""
+    output = None if stream else queue_stream("stderr")
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonFormatter(node) if form == "json" else TextFormatter(node))
+    if output is not None:
+        output.notice = lambda lines: handler.format(notice_record(lines))
     root = logging.getLogger()
     root.addHandler(handler)
     root.setLevel(level.upper())

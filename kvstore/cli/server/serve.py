@@ -34,6 +34,7 @@ from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, res
 from kvstore.cli.target import new_event_loop
 from kvstore.system.child_process import EXIT_WITH_STDIN
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
+from kvstore.system.queued_output import dropped_lines, exit_now, queue_stream
 
 if TYPE_CHECKING:
     from kvstore.node import Node
@@ -91,6 +92,7 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @_settings_options
 def serve(config_file: Path | None, **flags: Any) -> None:
     """Run one node of the store, or several as one host."""
+    queue_stream("stderr")
     inherited = json.loads(os.environ.pop(SUPERVISED, "null"))
     try:
         if not __debug__:
@@ -200,6 +202,7 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
         await asyncio.wait([starting])
         return
     starting.result()
+    node.metrics.add_gauge("kvstore_output_dropped_lines", lambda: {"": dropped_lines()})
     end_collector = Collector(node.metrics).begin()
     guard.limit(SERVING_CPU_SECONDS)
     log.info("serving", extra={"address": node.address})
@@ -259,13 +262,11 @@ async def _die_if_failed(node: Node) -> None:
     if is_gone(node.config.data):
         # A new start would form an empty cluster, so tell the supervisor not to try one.
         log.critical("%s: %s", node.config.data, REMOVED)
-        logging.shutdown()
-        os._exit(2)
+        exit_now(2)
     if isinstance(error, FileDamaged):
         return
     log.critical("fatal error, exiting", exc_info=None if explain_limit(error, node.config.data) else error)
-    logging.shutdown()
-    os._exit(1)
+    exit_now(1)
 
 
 def _on_signals(stop: asyncio.Event, *, supervised: bool) -> None:
@@ -274,8 +275,7 @@ def _on_signals(stop: asyncio.Event, *, supervised: bool) -> None:
             return  # a signal to every process of a service arrives twice: directly, and from the supervisor
         if stop.is_set():
             log.warning("second signal: exiting immediately", extra={"signal": number.name})
-            logging.shutdown()
-            os._exit(128 + number)
+            exit_now(128 + number)
         log.info("stopping", extra={"signal": number.name})
         stop.set()
 

@@ -12,6 +12,8 @@ from typing import Any
 
 import click
 from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
+from prometheus_client.core import CounterMetricFamily
+from prometheus_client.registry import Collector
 
 from kvstore.base.config import split_address
 from kvstore.base.errors import KVError, StartRefused
@@ -23,6 +25,7 @@ from kvstore.cli.server.worker_modules import load_object, load_workflows
 from kvstore.cli.server.worker_process import WorkerProcess
 from kvstore.cli.target import new_event_loop, target_of, target_options
 from kvstore.client import forks
+from kvstore.system.queued_output import dropped_lines, queue_stream
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
 
 log = logging.getLogger("kvstore.workflows.worker")
@@ -70,6 +73,9 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
     --check exits with 1 if a run would pause or newly fail, or if its version is missing.
     """
     target = target_of(click.get_current_context())
+    if not check:  # before the modules load, which may hand the streams to loggers of their own
+        queue_stream("stdout")
+        queue_stream("stderr")
     workflows = [workflow for module in modules for workflow in load_workflows(module)]
     for name in ("converter", "codec"):
         if options[name] is not None:
@@ -97,9 +103,15 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
         sys.exit(failed.exit_code)
 
 
+class _DroppedLines(Collector):
+    def collect(self) -> Iterator[CounterMetricFamily]:
+        yield CounterMetricFamily("kvstore_output_dropped_lines", "Lines that nobody read.", value=dropped_lines())
+
+
 @contextmanager
 def _metrics_server(address: str, registry: CollectorRegistry) -> Iterator[None]:
     ProcessCollector(registry=registry)
+    registry.register(_DroppedLines())
     try:
         host, port = split_address(address)
         server, _ = start_http_server(port, host, registry)

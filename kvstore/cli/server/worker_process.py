@@ -1,7 +1,8 @@
 """The life of a `kvstore worker` process: signals, and an exit that user code cannot prevent or cause.
 
 Invariant: the process ends within a bounded time after a signal, and when its event loop stays blocked. Both deadlines
-           use faulthandler's thread, which needs no GIL, prints every stack and exits with code 1.
+           use faulthandler's thread, which needs no GIL, prints every stack and exits with code 1. If nobody
+           reads the stacks, Linux kills the process a little later.
 Invariant: only a signal leads to exit code 0.
 """
 
@@ -11,14 +12,14 @@ import asyncio
 import contextvars
 import faulthandler
 import logging
-import os
 import signal
-import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
 
 from kvstore.client import Client
+from kvstore.system.kill_timer import KillTimer
+from kvstore.system.queued_output import exit_now
 from kvstore.workflows.worker import Worker
 
 TICK_SECONDS = 0.5
@@ -27,6 +28,7 @@ BLOCKED_TTLS = 6  # leaves the worker's watchdog time to pause the run
 RELEASE_SECONDS = 10.0  # after the shutdown timeout, to hand the runs over
 DEADLINE_SECONDS_MAX = 1e6  # within what every platform's timers accept
 EXIT_SECONDS = 1.0
+DUMP_SECONDS = 5.0  # for printing the stacks
 STDERR = 2
 
 log = logging.getLogger("kvstore.workflows.worker")
@@ -44,11 +46,13 @@ class WorkerProcess:
         self._stop_by: float | None = None
         self._started = False
         self._code = 0
+        self._kill_timer = KillTimer()
 
     def run(self, kv: Client) -> int:
         """Serve until a signal arrives, and return the exit code."""
         self._task = self._loop.create_task(self._serve(kv))
         with ExitStack() as stack:
+            stack.callback(self._kill_timer.set, 0)
             stack.callback(faulthandler.cancel_dump_traceback_later)
             for number in (signal.SIGINT, signal.SIGTERM):  # the loop's own handlers would wait for a blocked loop
                 stack.callback(signal.signal, number, signal.signal(number, self._on_signal))
@@ -94,6 +98,7 @@ class WorkerProcess:
     def _arm(self) -> None:
         left = self._blocked_seconds if self._stop_by is None else self._stop_by - time.monotonic()
         seconds = min(max(left, 0.001), self._blocked_seconds, DEADLINE_SECONDS_MAX)
+        self._kill_timer.set(seconds + DUMP_SECONDS)
         faulthandler.dump_traceback_later(seconds, exit=True, file=STDERR)
 
     def _on_signal(self, *_: object) -> None:
@@ -117,8 +122,6 @@ def _limit_exit(code: int) -> None:
         never.wait(EXIT_SECONDS)
         if all(thread.daemon or thread is threading.main_thread() for thread in threading.enumerate()):
             never.wait(RELEASE_SECONDS)  # for the application's exit handlers
-        with suppress(OSError, ValueError):
-            sys.stdout.flush()
-        os._exit(code)
+        exit_now(code)
 
     threading.Thread(target=force, daemon=True).start()
