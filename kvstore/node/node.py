@@ -531,6 +531,7 @@ class Node:
         for file in policy.damaged:
             environment.disk_health.add(file, NO_SHARD, "the checksum does not match", Repair.REWRITTEN)
         self._authenticator = Authenticator(self.config, policy, self._cluster_clock, self.metrics)
+        self.exits.push_async_callback(self._authenticator.audit.close)
         self._credentials.attach(self._authenticator)
         forwarder = self.make_forwarder()
         self.exits.push_async_callback(forwarder.close)

@@ -3,21 +3,26 @@
 Invariant: each kind of event has its own rate limit, so a flood of denials cannot hide an administrative action.
 Invariant: callers pass no token or value, and no key but a range's bounds. Fields
            are cut short and escaped to ASCII.
+Invariant: no request waits for the file. A line that the file does not take goes to the node's log, and is counted.
+Invariant: lines are numbered from the node's start, so a loss anywhere further on leaves a gap.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
 from collections import Counter
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import Literal
 
 from kvstore.base.clock import Clock
 from kvstore.base.errors import StartRefused
 from kvstore.base.metrics import Metrics
 from kvstore.base.rate_limit import Throttle
+from kvstore.system.queued_output import QueuedOutput, write_all
 
 logger = logging.getLogger("kvstore.audit")
 
@@ -36,11 +41,19 @@ class AuditLog:
         self._metrics = metrics
         self._throttle = Throttle(per_second=EVENTS_PER_SECOND, burst=EVENTS_BURST)
         self._dropped: Counter[Event] = Counter()
+        self._sequence = 0
+        self._file: QueuedOutput | None = None
         if path is not None:
             try:
-                _open(path).close()
+                os.close(_open(path))
             except OSError as error:
                 raise StartRefused(f"--audit-log {path}: {error.strerror}") from None
+            self._file = QueuedOutput(partial(_append, path), self._divert)
+            self._file.notice = None  # every line is an event
+
+    async def close(self) -> None:
+        if self._file is not None:
+            await asyncio.to_thread(self._file.close)
 
     def record(self, event: Event, **fields: str | int) -> None:
         if not self._throttle.allows(event, self._clock.boot_ms()):
@@ -51,20 +64,33 @@ class AuditLog:
 
     def write(self, event: Event, **fields: str | int) -> None:
         """For a caller that has a rate limit of its own."""
-        entry = {"time_ms": self._clock.wall_ms(), "node": self._node, "event": event}
+        self._sequence += 1
+        entry = {"time_ms": self._clock.wall_ms(), "node": self._node, "sequence": self._sequence, "event": event}
         entry.update({name: one[:FIELD_CHARS_MAX] if isinstance(one, str) else one for name, one in fields.items()})
         if event in self._dropped:
             entry["dropped_before"] = self._dropped.pop(event)
         line = json.dumps(entry)
-        if self.path is None:
+        if self._file is None:
             logger.info("%s", line)
-            return
-        try:
-            with _open(self.path) as file:  # for each line, so rotation needs no signal
-                file.write(line.encode() + b"\n")
-        except OSError as error:
-            logger.error("cannot write to %s (%s): %s", self.path, error.strerror, line)
+        else:
+            self._file.put(f"{line}\n".encode())
+
+    def _divert(self, lines: bytes) -> None:
+        assert self._file is not None
+        why = self._file.error.strerror if self._file.error else "it is stalled"
+        for line in lines.decode().splitlines():
+            self._metrics.audit_diverted += 1
+            logger.error("cannot write to %s (%s): %s", self.path, why, line)
 
 
-def _open(path: Path) -> BinaryIO:
-    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK, 0o600), "ab")
+def _append(path: Path, lines: bytes) -> None:
+    descriptor = _open(path)  # each time, so rotation needs no signal
+    try:
+        write_all(descriptor, lines)
+    finally:
+        os.close(descriptor)
+
+
+def _open(path: Path) -> int:
+    """Fails for a FIFO that has no reader."""
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK, 0o600)

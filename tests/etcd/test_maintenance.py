@@ -25,6 +25,7 @@ from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import fetch
 from tests.etcd.servers import EtcdCluster
 from tests.etcd.test_tenants import ROOT, administer, create, refusal
+from tests.service.audit_file import audit_text
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +74,7 @@ def replicas(cluster):
 
 
 def audited(cluster, principal):
-    lines = map(json.loads, cluster.nodes["n1"].config.audit_log.read_text().splitlines())
+    lines = map(json.loads, audit_text(cluster.nodes["n1"].config.audit_log).splitlines())
     return [(one["event"], one["action"].rpartition("/")[2], one.get("outcome")) for one in lines
             if one["principal"] == principal]  # fmt: skip
 

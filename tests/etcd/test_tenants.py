@@ -18,6 +18,7 @@ from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_client, make_node
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import all_methods, fetch
+from tests.service.audit_file import audit_text
 
 ROOT = "root-token-for-the-etcd-tenant-tests"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
@@ -206,7 +207,7 @@ def test_a_login_works_on_every_node_until_it_is_revoked(cluster, connect):
         assert b"invalid auth token" in watch.readline()
     assert refusal(connect(token), "Range", key=b"login") == "invalid auth token"
     assert refusal(connect(), "Authenticate", name="alice", password=secret) == failed
-    audit = cluster.nodes["n1"].config.audit_log.read_text()
+    audit = audit_text(cluster.nodes["n1"].config.audit_log)
     events = [(one["event"], one["principal"], one["action"]) for one in map(json.loads, audit.splitlines())]
     assert ("unauthenticated", "alice", "/etcdserverpb.Auth/Authenticate") in events
     assert secret not in audit
@@ -273,7 +274,7 @@ def test_range_deletes_and_compactions_are_audited(cluster, connect):
     tmp, kept = ({"request_delete_range": {"key": one + b"/", "range_end": one + b"0"}} for one in (b"tmp", b"kept"))
     client.call("Txn", success=[{"request_txn": {"success": [tmp], "failure": [kept]}}], failure=[kept])
     client.call("Compact", revision=revision)
-    lines = map(json.loads, cluster.nodes["n2"].config.audit_log.read_text().splitlines())
+    lines = map(json.loads, audit_text(cluster.nodes["n2"].config.audit_log).splitlines())
     *deletes, compaction = [one for one in lines if one["principal"] == "cleaner"]
     assert [(one["keyspace"], one["start"], one["deleted"]) for one in deletes] == [
         ("blue", "old/", 2),

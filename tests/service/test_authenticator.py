@@ -19,6 +19,7 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.service.audit import EVENTS_BURST, AuditLog
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.principal import Principal
+from tests.service.audit_file import audit_text
 from tests.service.secured import bearer, credential, token
 
 
@@ -105,7 +106,7 @@ def test_a_flood_of_denials_is_bounded_and_hides_no_admin_action(tmp_path, clock
     audit.record("admin")
     clock.now = 1_000
     audit.record("forbidden")
-    admin, last = map(json.loads, audit.path.read_text().splitlines()[EVENTS_BURST:])
+    admin, last = map(json.loads, audit_text(audit.path).splitlines()[EVENTS_BURST:])
     assert (admin["event"], last["dropped_before"], metrics.audit_dropped) == ("admin", 5, 5)
     with pytest.raises(StartRefused, match="--audit-log"):
         AuditLog(tmp_path, "n1", clock, metrics)

@@ -13,13 +13,14 @@ from kvstore.service.audit import AuditLog
 from kvstore.service.authenticator import Caller
 from kvstore.service.delete_audit import LINES_BURST, DeleteAudit
 from tests.node.test_http import running
+from tests.service.audit_file import audit_text
 from tests.service.secured import secured, token
 
 CLOCK = SimpleNamespace(boot_ms=lambda: 0, wall_ms=lambda: 5)
 
 
 def lines(path, *fields):
-    found = map(json.loads, path.read_text().splitlines())
+    found = map(json.loads, audit_text(path).splitlines())
     return [tuple(one[field] for field in fields) for one in found if one["event"] == "delete_range"]
 
 
