@@ -83,7 +83,8 @@ def test_follow_rotate_and_restore(place, request):
             kv.put_many({f"secret-{number}": "rotated" for number in (1, 2, 3)})
             wait_for_piece(3)
             assert "WRONG_KEY" in ctl("archive", "verify", url, *key("new"), exit_code=1).stderr
-            assert ctl.json("archive", "rekey", url, *key("both"))["changed"] > 0
+            outdated = [name for name, data in stored(url).items() if data == before.get(name)]
+            assert ctl.json("archive", "rekey", url, *key("both"))["changed"] == len(outdated) > 0
             kv.delete("secret-4")
             wait_for_piece(1)
         assert "default" in ctl("archive", "list", url, *key("new")).stdout

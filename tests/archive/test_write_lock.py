@@ -145,7 +145,9 @@ def test_rekey_takes_the_lock(endpoint, url, monkeypatch, tmp_path):
     monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
     build(EncryptedStore(open_store(url), Keys([old])))
     imitate(monkeypatch, (501, "NotImplemented"))
-    assert Kvctl(endpoint).json("archive", "rekey", url, "--encryption-key-file", f"{tmp_path}/keys")["changed"] > 0
+    files = len(open_store(url).list())
+    rekeyed = Kvctl(endpoint).json("archive", "rekey", url, "--encryption-key-file", f"{tmp_path}/keys")
+    assert rekeyed["changed"] == files > 0
     assert verify(Archive(EncryptedStore(open_store(url), Keys([new])))).problems == []
 
 
