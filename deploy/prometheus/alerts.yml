@@ -245,6 +245,18 @@ groups:
           description: "Its volume is not mounted, its files were deleted, or a restored copy has taken the archive over."
           runbook: docs/alerts.md#kvstorearchivereplaced
 
+  # Every node of a host reports the same values.
+  - name: kvstore-hosts
+    rules:
+      - alert: KvstoreNodeRestarted
+        expr: max by (job, child, reason) (increase(kvstore_host_restarts_total[15m])) > 0
+        for: 0s
+        labels: {severity: warn}
+        annotations:
+          summary: "The supervisor restarted {{ $labels.child }} ({{ $labels.reason }})"
+          description: "The node hung, exited or refused to start within the last 15 minutes. The host's log has the cause."
+          runbook: docs/alerts.md#kvstorenoderestarted
+
   # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
   - name: kvstore-workers
     rules:

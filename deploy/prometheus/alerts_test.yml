@@ -394,6 +394,19 @@ tests:
         exp_samples:
           - {labels: '{}', value: 1}
 
+  - name: a restart is one alert, however many nodes report it
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_host_restarts_total{job="kvstore",instance="n1",child="n1.3",reason="hung"}', values: "0x5 1x30"}
+      - {series: 'kvstore_host_restarts_total{job="kvstore",instance="n1.2",child="n1.3",reason="hung"}', values: "0x5 1x30"}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvstoreNodeRestarted",alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: "{}", value: 1}]
+      - expr: count(ALERTS{alertname="KvstoreNodeRestarted"})
+        eval_time: 25m
+        exp_samples: []
+
   - name: one pause is seen, even before a worker's first scrape, but not again after a gap in scraping
     interval: 1m
     input_series:

@@ -111,7 +111,7 @@ ALERTS = {
 
 def alert_names():
     text = (Path(__file__).parents[2] / "deploy/prometheus/alerts.yml").read_text()
-    nodes, _workers = yaml.safe_load(text)["groups"]  # doctor cannot reach workers
+    nodes, _hosts, _workers = yaml.safe_load(text)["groups"]  # doctor cannot reach supervisors or workers
     return [rule["alert"] for rule in nodes["rules"]]
 
 
