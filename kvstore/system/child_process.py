@@ -10,6 +10,7 @@ import ctypes
 import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import BinaryIO
 
 EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # the environment variable that makes a node watch its standard input
@@ -69,6 +70,19 @@ def signal_child(process: asyncio.subprocess.Process, number: signal.Signals) ->
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):
             (os.killpg if number == signal.SIGKILL else os.kill)(process.pid, number)
+
+
+def activity(pid: int) -> tuple[bool, int]:
+    """Whether one of its threads has or awaits a CPU, and how many pages it has read in. Only Linux tells."""
+
+    def fields(folder: Path) -> list[bytes]:
+        return (folder / "stat").read_bytes().rpartition(b")")[2].split()
+
+    try:
+        folder = Path(f"/proc/{pid}")
+        return any(fields(thread)[0] == b"R" for thread in (folder / "task").iterdir()), int(fields(folder)[9])
+    except (OSError, IndexError):
+        return False, 0
 
 
 def describe_exit(exit_code: int) -> str:

@@ -11,7 +11,8 @@ import socket
 import subprocess
 import sys
 import time
-from itertools import pairwise
+import urllib.request
+from itertools import count, pairwise
 
 import pytest
 
@@ -19,10 +20,11 @@ from jepsen.sim.loop import simulated
 from kvstore.base.config import NodeConfig
 from kvstore.base.limits import GIB
 from kvstore.cli.server import host_directory
-from kvstore.cli.server.supervisor import STABLE_SECONDS, STOP_SECONDS, Child, Supervisor, size_warnings
+from kvstore.cli.server.host_link import DUMP_SIGNAL, SERVING, STOPPING
+from kvstore.cli.server.supervisor import HUNG_LOOKS, STABLE_SECONDS, STOP_SECONDS, Child, Supervisor, size_warnings
 from kvstore.client import Client
 from kvstore.storage.directory import holder
-from kvstore.system.child_process import environment, tie_to_parent
+from kvstore.system.child_process import activity, environment, tie_to_parent
 from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
@@ -32,7 +34,7 @@ from tests.cli.conftest import Kvctl
 class FakeNode:
     """Each start exits at once with the next of `codes`, or raises it. Afterwards it runs until a signal."""
 
-    pid = 1
+    stdin = None
 
     def __init__(self, data, *codes, new=False, hangs=False):
         data.mkdir()
@@ -41,6 +43,7 @@ class FakeNode:
         self.child = Child(NodeConfig(name=data.name, data=data), self.start)
         self.codes, self.hangs = list(codes), hangs
         self.starts, self.signals = [], []
+        self.pid, self.activity, self.unkillable = self, lambda: (False, 0), False
 
     async def start(self):
         self.starts.append(asyncio.get_running_loop().time())
@@ -60,6 +63,10 @@ class FakeNode:
 
     def send(self, number):
         self.signals.append(number)
+        if number == DUMP_SIGNAL:
+            self.stdout.feed_data(b"File stuck.py\n")
+        if self.unkillable:
+            return
         if number == signal.SIGKILL or (number == signal.SIGTERM and not self.hangs):
             self.exit(0 if number == signal.SIGTERM else -number)
 
@@ -69,7 +76,7 @@ class FakeNode:
 
 
 def supervising(*nodes):
-    supervisor = Supervisor([node.child for node in nodes], FakeNode.send)
+    supervisor = Supervisor([node.child for node in nodes], FakeNode.send, lambda node: node.activity())
     return supervisor, asyncio.ensure_future(supervisor.run())
 
 
@@ -134,6 +141,65 @@ async def test_a_node_that_does_not_stop_is_killed(tmp_path, requests, seconds):
     assert await running == 1
     assert asyncio.get_running_loop().time() - began == pytest.approx(seconds)
     assert (stuck.signals, len(resting.starts)) == ([signal.SIGTERM, signal.SIGKILL], 1)
+
+
+@simulated
+async def test_only_a_node_that_hangs_is_killed(tmp_path, caplog):
+    hung, *spared = nodes = [FakeNode(tmp_path / name) for name in "abcdef"]
+    _starting, stopping, starved, paging, healthy = spared
+    pages = count()
+    starved.activity, paging.activity = lambda: (True, 0), lambda: (False, next(pages))
+    supervisor, running = supervising(*nodes)
+    await asyncio.sleep(0.5)
+    for node in (hung, starved, paging):
+        node.stdout.feed_data(SERVING)
+    stopping.stdout.feed_data(b"x" * 100_000 + b"\n" + SERVING + STOPPING)
+    for _ in range(20):
+        healthy.stdout.feed_data(SERVING)
+        await asyncio.sleep(HUNG_LOOKS - 2)
+    assert (hung.signals, hung.child.restarts, len(hung.starts)) == ([DUMP_SIGNAL, signal.SIGKILL], {"hung": 1}, 2)
+    assert [record.stacks for record in caplog.records if "hangs" in record.message] == ["File stuck.py"]
+    assert [node.signals for node in spared] == [[]] * 5
+    supervisor.request_stop()
+    assert await running == 0
+
+
+async def test_a_pause_of_the_machine_kills_nobody(tmp_path, monkeypatch):
+    node, loop = FakeNode(tmp_path / "a"), asyncio.get_running_loop()
+    supervisor, running = supervising(node)
+    await until(lambda: node.starts)
+    node.stdout.feed_data(SERVING)
+    await until(lambda: node.child.silent_looks)
+    before, now = node.child.silent_looks, loop.time
+    monkeypatch.setattr(loop, "time", lambda: now() + 3_600)
+    await until(lambda: node.child.silent_looks > before)
+    assert node.child.silent_looks < HUNG_LOOKS and node.signals == []
+    supervisor.request_stop()
+    assert await running == 0
+
+
+@pytest.mark.parametrize("ends", [False, True])
+@simulated
+async def test_a_node_that_cannot_be_killed(tmp_path, caplog, ends):
+    stuck = FakeNode(tmp_path / "a")
+    stuck.unkillable = True
+    supervisor, running = supervising(stuck)
+    await asyncio.sleep(0.5)
+    stuck.stdout.feed_data(SERVING)
+    await asyncio.sleep(600)
+    assert len(stuck.starts) == 1 and "a cannot be killed" in caplog.text
+    if ends:
+        stuck.unkillable = False
+        stuck.exit(-signal.SIGKILL)
+        await asyncio.sleep(1)
+        assert len(stuck.starts) == 2
+    supervisor.request_stop()
+    assert await asyncio.wait_for(running, 30) == (0 if ends else 1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_a_process_that_runs_is_seen_to():
+    assert activity(os.getpid())[0]
 
 
 def test_too_many_processes_for_the_machine_are_warned_about():
@@ -253,3 +319,49 @@ async def test_three_hosts_keep_writing_through_a_dead_node_a_dead_host_and_a_dr
         hosts.processes[name].terminate()
     assert [await hosts.exit_code(name) for name in "ac"] == [0, 0]
     assert not hosts.pids("a")
+
+
+HANG_ON_SIGNAL = """
+import signal, time
+from kvstore.cli.server import supervisor
+supervisor.HUNG_LOOKS = 5
+def deadlock(*_):
+    time.sleep(600)
+signal.signal(signal.SIGUSR2, deadlock)
+"""
+
+
+@pytest.mark.slow
+async def test_a_real_node_that_hangs_leaves_its_stack_and_is_counted(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(HANG_ON_SIGNAL)
+    port, log = two_free_ports(), tmp_path / "log"
+    flags = f"--name a --data a --listen 127.0.0.1:{port} --processes 2 --reserve-bytes 0 --log-format json".split()
+
+    async def exports(*lines):
+        def scrape():
+            with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+                return response.read().decode()
+
+        async def has_them():
+            return set(lines) <= set((await asyncio.to_thread(scrape) or "").splitlines())
+
+        await until(has_them, seconds=120)
+
+    with log.open("wb") as output:
+        host = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "kvstore.cli", "serve", *flags),
+            cwd=tmp_path,
+            stderr=output,
+            env=environment(os.environ) | {"PYTHONPATH": str(tmp_path)},
+            preexec_fn=tie_to_parent(),
+        )
+    try:
+        up, restarts = 'kvstore_host_node_up{child="a.2"} 1.0', 'kvstore_host_restarts_total{child="a.2",reason="hung"}'
+        await exports(up, f"{restarts} 0.0")
+        os.kill(holder(tmp_path / "a" / "node-2"), signal.SIGUSR2)
+        await exports(up, f"{restarts} 1.0")
+    finally:
+        host.terminate()
+        await host.wait()
+    (stacks,) = [one["stacks"] for one in map(json.loads, log.read_text().splitlines()) if "stacks" in one]
+    assert " in deadlock" in stacks

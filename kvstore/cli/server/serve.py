@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.base.errors import KVError, NodeRemoved, StartRefused, StorageFault
+from kvstore.base.errors import NodeRemoved, StartRefused, StorageFault
 from kvstore.cli.server import logs
 from kvstore.cli.server.root_token_file import reload_root_tokens
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("kvstore.serve")
 
-REGISTER_SECONDS = 0.2
 RESTART_SECONDS_MIN = 1.0  # between two starts in one process
 
 
@@ -104,7 +103,9 @@ def serve(config_file: Path | None, **flags: Any) -> None:
         )
         logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
         if os.environ.get(EXIT_WITH_STDIN):
-            threading.Thread(target=_exit_with_stdin, name="parent-watch", daemon=True).start()
+            from kvstore.cli.server.host_link import follow_parent
+
+            threading.Thread(target=follow_parent, name="parent-watch", daemon=True).start()
         code = _run(settings, supervised=True) if inherited else _run_host(settings)
     except StartRefused as refusal:
         from kvstore.storage.os_limits import is_temporary
@@ -130,13 +131,6 @@ def _run_host(settings: ServeSettings) -> int:
     with host_directory.locked(config.data, name=config.name, processes=1):
         host_directory.divide(config.data)
         return _run(replace(settings, config=replace(config, data=host_directory.node_directory(config.data, 1))))
-
-
-def _exit_with_stdin() -> None:
-    """Standard input is a pipe from the parent, which closes however that process ends."""
-    while os.read(0, 1_024):
-        pass
-    os._exit(1)
 
 
 def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
@@ -192,6 +186,7 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
 
 async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], *, supervised: bool) -> None:
     """Run the node until it has stopped, on request or because a file is damaged."""
+    from kvstore.cli.server.host_link import attend
     from kvstore.system.collector import Collector
 
     starting = asyncio.create_task(node.start(), name="start")
@@ -207,28 +202,15 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
     guard.limit(SERVING_CPU_SECONDS)
     log.info("serving", extra={"address": node.address})
     async with asyncio.TaskGroup() as tasks:
-        announcing = tasks.create_task(_announce(node)) if supervised else None
+        attending = tasks.create_task(attend(node)) if supervised else None
         await _first_of(stop_requested, node.fatal)
-        if announcing is not None:
-            announcing.cancel()
+        if attending is not None:
+            attending.cancel()
     await _die_if_failed(node)
     if not node.fatal.done():  # otherwise a writer thread may never finish
         guard.limit(STARTING_CPU_SECONDS)
     await node.stop()
     end_collector()
-
-
-async def _announce(node: Node) -> None:
-    """Write a line to the supervisor once the member records hold this node's labels."""
-    node_id, labels = node.host.environment.node, dict(node.config.labels)
-    while True:
-        try:
-            await node.admin.join(name=node.name, node_id=node_id, address=node.address, labels=labels)
-        except KVError:
-            await asyncio.sleep(REGISTER_SECONDS)
-        else:
-            click.echo("registered")
-            return
 
 
 async def _first_of(*futures: asyncio.Future[Any]) -> None:

@@ -5,6 +5,9 @@ Invariant: a node that fails, or refuses to start, never stops the others. The s
            has refused or was removed.
 Invariant: a new node starts only after another has registered. Placement then knows that both are on one host, and a
            second directory with data proves that the host belongs to a cluster.
+Invariant: a node hangs only if it has begun to serve, has not begun to stop, and neither turns its event loop nor
+           works. Its silence is counted in the supervisor's own looks, so a pause of the machine counts as one.
+Invariant: a node that survives SIGKILL is not started a second time, and does not keep the supervisor from exiting.
 """
 
 from __future__ import annotations
@@ -16,20 +19,21 @@ import logging
 import os
 import signal
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
-from kvstore.cli.server import host_directory
+from kvstore.cli.server import host_directory, host_link
 from kvstore.cli.server.host_plan import HostPlan
 from kvstore.cli.server.settings import SUPERVISED
 from kvstore.gossip.endpoint import bind_datagrams
 from kvstore.node.http import bind_address
-from kvstore.system.child_process import describe_exit, signal_child, start_child
+from kvstore.system.child_process import activity, describe_exit, signal_child, start_child
 
 log = logging.getLogger("kvstore.supervisor")
 
@@ -37,6 +41,13 @@ REFUSED = 2  # a node's exit code, and the supervisor's
 RESTART_SECONDS_MIN, RESTART_SECONDS_MAX = 0.5, 30.0
 STABLE_SECONDS = 60.0  # after running for this long, a node is restarted with the shortest delay again
 STOP_SECONDS = 25.0  # then nodes are killed; shorter than the systemd unit's TimeoutStopSec
+KILLED_SECONDS = 2.0  # then the supervisor exits without them
+LOOK_SECONDS = 1.0
+HUNG_LOOKS = 30  # of silence without work; a loop that spins is ended by the node's CrashGuard
+DUMP_SECONDS = 2.0  # for a hung node to print its stacks
+STACKS_BYTES_MAX = 65_536
+STUCK_SECONDS = 60.0  # between reports of a node that survives SIGKILL
+REASONS = ("hung", "exited", "refused")
 RELEASE_SECONDS = 5.0  # for the nodes of a killed supervisor to release their directories
 NODE_MEMORY_BYTES = 720 * MIB  # a busy node's peak: docs/installing.md
 
@@ -53,6 +64,11 @@ class Child:
     start: Callable[[], Awaitable[asyncio.subprocess.Process]]
     state: State = State.ACTIVE
     process: asyncio.subprocess.Process | None = None
+    silent_looks: int | None = None  # since it last said that it serves; None while it starts or stops
+    removed: bool = False  # from the cluster
+    hung: bool = False  # in this run
+    stacks: bytes = b""  # what else it has printed since it hung
+    restarts: Counter[str] = field(default_factory=Counter)  # by reason
 
 
 class Supervisor:
@@ -62,9 +78,11 @@ class Supervisor:
         self,
         children: Sequence[Child],
         send: Callable[[asyncio.subprocess.Process, signal.Signals], None] = signal_child,
+        activity: Callable[[int], tuple[bool, int]] = activity,
     ) -> None:
         self._children = children
         self._send = send
+        self._activity = activity
         self._registered = asyncio.Event()
         self._stop = asyncio.Event()
         self._exit_code = 0
@@ -86,13 +104,37 @@ class Supervisor:
                 child.state = State.WAITING
         async with asyncio.TaskGroup() as tasks:
             keepers = {child.config.name: tasks.create_task(self._keep(child)) for child in self._children}
-            await self._stop.wait()
+            while not await self._stops_within(LOOK_SECONDS):
+                self._report()
             self._registered.set()  # releases the waiting ones
             await asyncio.wait(keepers.values(), timeout=STOP_SECONDS)
             if late := [name for name, keeper in keepers.items() if not keeper.done()]:
                 log.error("killing %s: still running after %g s", ", ".join(late), STOP_SECONDS)
                 self.signal_all(signal.SIGKILL)
+                await asyncio.wait(keepers.values(), timeout=KILLED_SECONDS)
+            for name, keeper in keepers.items():
+                if keeper.cancel():
+                    log.error("leaving %s behind: it cannot be killed", name)
+                    self._exit_code = self._exit_code or 1
         return self._exit_code
+
+    async def _stops_within(self, seconds: float) -> bool:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._stop.wait(), seconds)
+        return self._stop.is_set()
+
+    def _report(self) -> None:
+        """Send the host's metrics to the nodes that have read the last ones."""
+        kept = {one.config.name: one for one in self._children if not one.removed}
+        report = {
+            host_link.NODE_UP: {name: int(one.silent_looks is not None and not one.hung) for name, one in kept.items()},
+            host_link.RESTARTS: {f"{name},{why}": one.restarts[why] for name, one in kept.items() for why in REASONS},
+        }
+        line = f"{json.dumps(report)}\n".encode()
+        for child in self._children:
+            pipe = child.process.stdin if child.process is not None else None
+            if pipe is not None and not pipe.is_closing() and not pipe.transport.get_write_buffer_size():
+                pipe.write(line)
 
     async def _keep(self, child: Child) -> None:
         loop, name, data = asyncio.get_running_loop(), child.config.name, child.config.data
@@ -102,6 +144,7 @@ class Supervisor:
         while not self._stop.is_set():
             if host_directory.is_removed(data):
                 log.warning("%s was removed from the cluster: lower --processes, or delete %s and restart", name, data)
+                child.removed = True
                 self._give_up(child)
                 return
             child.state, began = State.ACTIVE, loop.time()
@@ -119,11 +162,12 @@ class Supervisor:
                 delay = RESTART_SECONDS_MIN
             if not self._stop.is_set():
                 log.error("%s is down (%s); starting it again in %g s", name, describe_exit(code), delay)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop.wait(), delay)
+            child.restarts["hung" if child.hung else "refused" if code == REFUSED else "exited"] += 1
+            await self._stops_within(delay)
             delay = min(2 * delay, RESTART_SECONDS_MAX)
 
     async def _run_once(self, child: Child) -> int:
+        child.hung, child.stacks = False, b""
         try:
             process = await child.start()
         except OSError as error:
@@ -134,11 +178,47 @@ class Supervisor:
         if self._stop.is_set():
             self._send(process, signal.SIGTERM)
         assert process.stdout is not None
-        while await process.stdout.read(1_024):  # a node writes to it once, when it has registered
-            self._on_registered()
-        code = await process.wait()
-        child.process = None
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(self._watch(child, process))
+            await self._listen(child, process.stdout)
+            code = await process.wait()
+            watching.cancel()
+        child.process = child.silent_looks = None
         return code
+
+    async def _listen(self, child: Child, pipe: asyncio.StreamReader) -> None:
+        while not pipe.at_eof():
+            with contextlib.suppress(ValueError):  # an overlong line
+                line = await pipe.readline()
+                if line in (host_link.SERVING, host_link.REGISTERED):
+                    child.silent_looks = 0
+                elif line == host_link.STOPPING:
+                    child.silent_looks = None
+                elif child.hung:
+                    child.stacks = (child.stacks + line)[-STACKS_BYTES_MAX:]  # the main thread comes last
+                if line == host_link.REGISTERED:
+                    self._on_registered()
+
+    async def _watch(self, child: Child, process: asyncio.subprocess.Process) -> None:
+        """Kill the node once it hangs. Runs until it has exited."""
+        name, pages = child.config.name, 0
+        while (child.silent_looks or 0) < HUNG_LOOKS:
+            if await self._stops_within(LOOK_SECONDS):
+                return
+            if child.silent_looks == 0:
+                child.silent_looks = 1
+            elif child.silent_looks is not None:
+                before, (runs, pages) = pages, self._activity(process.pid)
+                child.silent_looks += not runs and pages == before
+        child.hung = True
+        self._send(process, host_link.DUMP_SIGNAL)
+        await asyncio.sleep(DUMP_SECONDS)
+        stacks = child.stacks.decode(errors="replace").strip() or "none: it is stopped, or waits in the kernel"
+        log.error("killing %s: its event loop hangs", name, extra={"pid": process.pid, "stacks": stacks})
+        self._send(process, signal.SIGKILL)
+        while True:
+            await asyncio.sleep(STUCK_SECONDS)
+            log.error("%s cannot be killed, and is restarted once it ends: check its disk", name)
 
     def _on_registered(self) -> None:
         self._registered.set()
