@@ -37,14 +37,17 @@ _STOPS_WRITES = STALLS | {Ailment.DISK_FULL}
 class Severity(IntEnum):
     HEALTHY = 0
     RECOVERING = 1  # keeps the leaders that it has, but gets no more
-    IMPAIRED = 2  # gives up its leaders, although it could serve
-    FAILING = 3  # as a leader, it would soon refuse writes
+    CUT = 2  # it only misses a peer, and that may be the peer's fault. Like all below, it gives up its leaders
+    IMPAIRED = 3  # it could still serve
+    FAILING = 4  # as a leader, it would soon refuse writes
 
 
 def severity_of(ailments: Collection[str], *, recovering: bool = False) -> Severity:
     """An ailment that only a later release knows counts as an impairment."""
+    if not _STOPS_WRITES.isdisjoint(ailments):
+        return Severity.FAILING
     if ailments:
-        return Severity.IMPAIRED if _STOPS_WRITES.isdisjoint(ailments) else Severity.FAILING
+        return Severity.CUT if {*ailments} == {Ailment.UNREACHABLE} else Severity.IMPAIRED
     return Severity.RECOVERING if recovering else Severity.HEALTHY
 
 

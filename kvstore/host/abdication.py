@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from kvstore.base.health import Ailment, severity_of
+from kvstore.base.health import Ailment, Severity, severity_of
 from kvstore.host.core import HostCore
 from kvstore.replica.replica import Replica
 
@@ -48,6 +48,8 @@ class Abdication:
             term, pause_ms, due_ms = self._attempts.get(leader.group, (0, 0, 0))
             if term == raw.term and now_ms < due_ms:
                 continue
+            if leader.has_damage and severity_of(ailments) < Severity.FAILING:
+                continue  # host/repair tries its followers in turn
             if Ailment.SLOW_LOG in ailments and not raw.has_quorum_without(self._unable_to_persist(leader, behind)):
                 continue  # nothing can be written whoever leads, and this leader still serves reads
             if leader.transfer_away(but=[peer for peer in raw.voter_peers if leader.node_of.get(peer, "") in unfit]):

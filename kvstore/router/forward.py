@@ -42,6 +42,7 @@ CONNECT_SECONDS = 1.0  # how long a request waits for a connection; then its sen
 OPEN_SECONDS = 2.0  # how long the attempt itself goes on: TCP, TLS, the upgrade and Hello take a round trip each
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
+REFUSED_SECONDS = 0.1
 WATCH_SECONDS = 0.1  # between two looks at a link on which requests wait
 PING_LOOKS = 10  # without a sign of life; a watch or a lock may wait much longer, so the link is then tested
 SILENT_LOOKS = 20  # the other node counts as unreachable
@@ -180,17 +181,21 @@ class Forwarder:
         self.tasks = Tasks()  # ended by `close`
         self._closed = False
         self._signer = signer
-        self._failed: set[str] = set()  # the addresses to which the last attempt to connect failed
+        self._failed_until: dict[str, float] = {}  # by address, if the last attempt to connect failed; loop time
         self.leader_of: Callable[[int], str | None] = lambda shard: None  # its address; set by the router
 
     def reaches(self, address: str) -> bool:
-        """False while the node does not answer, or cannot be connected to. In that case this tries again."""
+        """False while the node does not answer, or has just refused a connection. This then tries again.
+
+        A refusal is soon forgotten: the node may have restarted, and finding out costs only a round trip.
+        """
         link = self._links.get(address)
         if link is not None and not link.reader.done():
             return not link.is_silent
-        if address in self._failed and not self._closed:
+        has_failed = asyncio.get_running_loop().time() < self._failed_until.get(address, 0.0)
+        if has_failed and not self._closed:
             self._start_opening(address)
-        return address not in self._failed
+        return not has_failed
 
     def _has_moved(self, address: str, shard: int) -> bool:
         return self.leader_of(shard) not in (None, address)
@@ -248,8 +253,9 @@ class Forwarder:
 
     async def _connect(self, address: str) -> None:
         outcome: Link | str
+        limit = asyncio.timeout(OPEN_SECONDS * self.timeout_scale)
         try:
-            async with asyncio.timeout(OPEN_SECONDS * self.timeout_scale):
+            async with limit:
                 outcome = self._links[address] = await self._open(address)
         except (TimeoutError, OSError, aiohttp.ClientError, Invalid, TypeError) as error:
             # TypeError: aiohttp's way to say that a close frame came instead of bytes
@@ -259,9 +265,10 @@ class Forwarder:
             logger.exception("cannot open a forwarding stream to %s", address)
             outcome = f"the leader at {address} can't be reached"
         if isinstance(outcome, str):
-            self._failed.add(address)
+            refused_until = asyncio.get_running_loop().time() + REFUSED_SECONDS
+            self._failed_until[address] = math.inf if limit.expired() else refused_until
         else:
-            self._failed.discard(address)
+            self._failed_until.pop(address, None)
         self._opening.pop(address).set_result(outcome)
 
     async def _open(self, address: str) -> Link:

@@ -300,14 +300,15 @@ class ShardRouter:
             return await self.ask_here(frame)
         if type(frame) is Read and (answer := await self._followers.ask(route, frame, here=usable)) is not None:
             return answer
-        if (detour := self._detour(route, frame)) is not None:
-            return await self._forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
-        address = self._next_hop(route, usable=usable)
-        try:
-            return await self._forwarder.ask(address, frame)
-        except Unavailable:
-            self._map.forget_leader(route.id, address)
-            raise
+        if (detour := self._detour(route, frame)) is None:
+            address = self._next_hop(route, usable=usable)
+            try:
+                return await self._forwarder.ask(address, frame)
+            except Unavailable:  # it was not sent
+                if (detour := self._detour(route, frame)) is None:
+                    self._map.forget_leader(route.id, address)
+                    raise
+        return await self._forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
 
     def _detour(self, route: Route, frame: Mutate | Read) -> str | None:
         """The address of a replica that can relay the frame, if the leader cannot be reached from here."""

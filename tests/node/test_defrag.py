@@ -36,7 +36,7 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
     capacity = GIB
     watch = partial(DiskWatch, free_bytes_min=8 * MIB, space=lambda path: (capacity - lmdb_bytes(path), capacity))
     monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
-    monkeypatch.setattr("kvstore.node.full_disk.DISK_WATCH_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)
     monkeypatch.setattr("kvstore.storage.defrag.WASTE_BYTES_MIN", MIB)
     if not copy_fits:

@@ -130,3 +130,24 @@ async def test_a_link_full_of_writes_still_takes_renewals_and_finishing_steps() 
     outcomes = [set(map(type, await one)) for one in asking]
     assert outcomes == [{Timeout, Overloaded}, {Timeout, Overloaded}, {Timeout}]  # Timeout: it was sent
     await forwarder.close()
+
+
+@simulated
+async def test_a_refusal_is_soon_forgotten_and_a_silence_only_when_it_ends() -> None:
+    """Otherwise writes to a restarted leader would take a detour, perhaps through the next node to stop."""
+
+    class Refusing(Forwarder):
+        async def _open(self, address: str) -> Link:
+            raise ConnectionRefusedError
+
+    for forwarder in (Refusing(), Slow()):
+        with pytest.raises(Unavailable):
+            await forwarder.ask("127.0.0.1:1", FRAME)
+        assert forwarder.reaches("127.0.0.1:1") == isinstance(forwarder, Slow), "its attempt goes on"
+        await asyncio.sleep(10)
+        assert forwarder.reaches("127.0.0.1:1") == isinstance(forwarder, Refusing)
+        if isinstance(forwarder, Slow):
+            forwarder.opens.set()
+            await asyncio.sleep(0.01)
+            assert forwarder.reaches("127.0.0.1:1")
+        await forwarder.close()
