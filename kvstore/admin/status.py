@@ -17,6 +17,7 @@ from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.security import security_status
 from kvstore.base.shards import ReplicaRole, user_bounds
 from kvstore.host.driver import HostDriver
+from kvstore.host.store_time import time_offsets
 from kvstore.placement.large_groups import LargeGroup
 from kvstore.recovery.findings import OpenReports
 from kvstore.replica.environment import Environment
@@ -69,6 +70,7 @@ class NodeStatus:
             "disk_slow": environment.health.record.is_stalled,
             "disk": self._disk.describe(),
             "health": environment.health.record.describe() | self._health.describe(),
+            "store_time": time_offsets(self._host.core)._asdict(),
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
             "inconsistent_shards": self._consistency.findings(),

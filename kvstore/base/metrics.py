@@ -208,6 +208,10 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_host_node_up": ("child", "With --processes: 1 for each node of this host that serves, or else 0."),
     "kvstore_host_restarts": ("child,reason", "With --processes: restarts on this host: hung, exited, refused."),
     "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
+    "kvstore_time_offset_seconds": (
+        "direction",
+        "How far the store's time is ahead of or behind the clocks, at most, in the shards that the node leads.",
+    ),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
     "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
     "kvstore_keyspace_cost": ("keyspace", "Work that this node's replicas accepted. Writing one small key costs 1."),

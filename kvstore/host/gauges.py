@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvstore.base.health import Ailment
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
+from kvstore.host.store_time import time_offsets
 from kvstore.state.locks import Locks
 from raft import NO_REPLICA
 
@@ -49,6 +50,11 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     def large_deletes() -> dict[str, float]:
         return {"": sum(one.state.deletion is not None for one in replicas.values() if one.state)}
 
+    def time_offset() -> dict[str, float]:
+        offsets = time_offsets(host.core)
+        return {"ahead": offsets.ahead_ms / 1_000, "behind": offsets.behind_ms / 1_000}
+
+    metrics.add_gauge("kvstore_time_offset_seconds", time_offset)
     metrics.add_gauge("kvstore_etcd_large_deletes", large_deletes)
     metrics.add_gauge("kvstore_lease_timers", lease_timers)
     metrics.add_gauge("kvstore_history_bytes", history_bytes)

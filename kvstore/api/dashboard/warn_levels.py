@@ -13,6 +13,7 @@ class WarnLevels:
     """Values above these produce a warning."""
 
     clock_ms: int = 1_000  # offset from the median of the nodes' clocks
+    store_time_ms: int = 5_000  # distance of the store's time from the clocks
     disk_used: float = 0.85  # fraction used; writes are rejected from 0.95
     stall_ms: int = 250  # p99 event loop lag
     fsync_ms: int = 100  # p99 log commit duration

@@ -1,0 +1,67 @@
+"""What simulated nodes report about the store's time after all their clocks were wrong."""
+
+import asyncio
+
+import pytest
+
+from tests.node.test_sick_nodes import HOUR_MS, simulated_nodes
+
+
+def set_clocks(nodes, offset_ms):
+    for name in nodes.names:
+        nodes[name].clock.offset_ms = offset_ms
+
+
+def reported(nodes):
+    """Seconds ahead and behind."""
+    reports = [nodes[name].admin.status()["store_time"] for name in nodes.names]
+    return tuple(max(one[field] for one in reports) / 1_000 for field in ("ahead_ms", "behind_ms"))
+
+
+def about(ahead, behind):
+    return pytest.approx((ahead, behind), abs=1)
+
+
+async def restart(nodes):
+    nodes.cluster.kill(*nodes.names)
+    nodes.cluster.start(*nodes.names)
+    await asyncio.sleep(5)
+
+
+@simulated_nodes()
+async def test_the_offset_shrinks_as_doctor_predicts(nodes):
+    await nodes.put("n1")
+    assert reported(nodes) == (0, 0)
+    set_clocks(nodes, 20_000)
+    for passed in range(4, 25, 4):
+        await asyncio.sleep(4)
+        await nodes.put("n1")
+        assert reported(nodes) == about(0, max(0, 20 - passed))
+    set_clocks(nodes, 10_000)
+    for passed in range(4, 25, 4):
+        await asyncio.sleep(4)
+        assert reported(nodes) == about(max(0, 10 - passed / 2), 0)
+
+
+@simulated_nodes()
+async def test_a_time_that_is_ahead_is_reported_by_each_new_leader_without_a_write(nodes):
+    set_clocks(nodes, 8 * HOUR_MS)
+    await restart(nodes)
+    await nodes.put("n1")
+    set_clocks(nodes, 0)
+    await restart(nodes)
+    assert reported(nodes) == pytest.approx((8 * 3_600, 0), abs=10)
+    nodes.cluster.pause(leader := nodes.leader())
+    await asyncio.sleep(5)
+    nodes.cluster.resume(leader)
+    await asyncio.sleep(1)
+    assert nodes[nodes.leader()].admin.status()["store_time"]["ahead_ms"] == pytest.approx(8 * HOUR_MS, abs=15_000)
+
+
+@simulated_nodes()
+async def test_one_wrong_clock_is_no_offset(nodes):
+    await nodes.put("n1")
+    nodes[nodes.leader()].clock.offset_ms = 8 * HOUR_MS
+    for _ in range(10):
+        await asyncio.sleep(1)
+        assert reported(nodes) == about(0, 0)
