@@ -102,6 +102,9 @@ def _status_schemas() -> Json:
         "probation_seconds": _COUNT | {"description": "How much longer the node gets no leaders."},
     }
     optional = {"disk": disk | {"description": "Absent before 0.5."}, "health": _object({}, health, closed=False)}
+    optional["store_time"] = _object({"ahead_ms": _COUNT, "behind_ms": _COUNT}) | {
+        "description": "Its largest distances from the clocks, in the shards that the node leads. Absent before 0.5."
+    }
     return {
         "Status": _object({"name": _TEXT}, optional, closed=False),
         "DiskFinding": _object(finding),
