@@ -1,4 +1,4 @@
-"""Doctor's checks of the nodes' health records and clocks. Full disks and damage have more detailed checks."""
+"""Doctor's checks of the nodes' health records, clocks and time. Full disks and damage have more detailed checks."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kvstore.cli.diagnosis.observed import NodeSeen
 from kvstore.cli.render import duration_text
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
+CATCH_UP_SECONDS_BAD = 3_600  # a longer wait may be worse than the outage that the remedy takes
 _GIVES_WAY = "it passes its leaderships to healthier nodes, if there are any"
 _CLOCK_STEP = "on {node}: timedatectl status; chronyc tracking"
 
@@ -81,4 +82,48 @@ def clocks(evidence: Evidence) -> Iterator[Finding]:
             what=what,
             why="compared with the other nodes; the store's time follows the majority's clocks",
             next=[_CLOCK_STEP.format(node=node.name)],
+        )
+
+
+class _Drift(NamedTuple):
+    field: str  # of `store_time` in a node's status
+    words: str
+    catch_up: int  # seconds that it takes to make up one, at half or twice the real rate (state/stamp.py)
+    why: str
+    remedy: str
+
+
+_DRIFTS = (
+    _Drift(
+        "ahead_ms", "ahead of", 2, "the clocks were ahead, or are behind now; it runs at half speed",
+        "kvctl backup DIR, and kvctl restore DIR into a new cluster",
+    ),
+    _Drift(
+        "behind_ms", "behind", 1, "the clocks were behind, or are ahead now; it runs at double speed",
+        "stop all nodes, then start them",
+    ),
+)  # fmt: skip
+
+
+def store_time(evidence: Evidence) -> Iterator[Finding]:
+    """Nodes measure against their clocks, which may be what is wrong. A remedy would then make the error permanent, so
+    it is offered only while the clocks at least agree."""
+    reports = [status["store_time"] for status in evidence.statuses.values() if "store_time" in status]
+    for drift in _DRIFTS:
+        offset_ms = max([report[drift.field] for report in reports], default=0)
+        if offset_ms <= WARN.store_time_ms:
+            continue
+        seconds = drift.catch_up * offset_ms / 1_000
+        is_long = seconds > CATCH_UP_SECONDS_BAD
+        steps = [f"{_CLOCK_STEP.format(node='every host')}  # if a clock is wrong, correct it and restart nothing"]
+        if any(clocks(evidence)):
+            steps.append("kvctl doctor  # again, once the clocks agree")
+        elif is_long:
+            steps.append(f"{drift.remedy}  # only if the clocks are right; first read docs/failures.md#wrong-clocks")
+        yield Finding(
+            check="store_time",
+            level=BAD if is_long else WARNING,
+            what=f"the store's time is {duration_text(offset_ms / 1_000)} {drift.words} the nodes' clocks",
+            why=f"{drift.why} and meets them in about {duration_text(seconds)}; until then, reads by time are wrong",
+            next=steps,
         )
