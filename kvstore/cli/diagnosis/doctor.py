@@ -94,6 +94,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _apply_lag,
         doctor_health.records,
         doctor_health.clocks,
+        doctor_health.store_time,
         _slow,
         _overload,
         doctor_backups.archives,

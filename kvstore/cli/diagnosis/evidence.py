@@ -36,7 +36,7 @@ OF_HEALTH = (
     "certificate", "leader_changes", "replica_rebuilt", "slow_requests", "queues_full", "overload_refusals",
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials",
 )  # fmt: skip
-OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", *OF_HEALTH)
+OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", "store_time", *OF_HEALTH)
 OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
 OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "host_majority")
@@ -223,6 +223,8 @@ async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
     why = f"version {reached.status.get('version')} does not report this"
     if "disk" not in reached.status:
         skipped.append(Skipped(OF_DISK, why, "upgrade to 0.5: docs/upgrades.md", name))
+    if "store_time" not in reached.status:
+        skipped.append(Skipped(("store_time",), why, "upgrade to 0.5: docs/upgrades.md", name))
     if "health" not in reached.status:
         fields = {"inconsistent": "inconsistent_shards", "security": "security", "recovery": "recovery_reports"}
         missing = [check for check, needed in fields.items() if needed not in reached.status]
@@ -242,7 +244,7 @@ def _note_unread(evidence: Evidence) -> None:
         skipped.append(Skipped(OF_REPLICAS, "no node that answered has a replica of the meta group"))
     asked = evidence.statuses.keys() - {one.node for one in skipped if one.checks == OF_SHARDS}
     if unled := [shard.id for shard in evidence.groups if shard.leader in asked and shard.id not in evidence.led]:
-        skipped.append(Skipped(OF_SHARDS, f"no node answered as the leader of {shards_text(unled)}"))
+        skipped.append(Skipped((*OF_SHARDS, "store_time"), f"no node answered as the leader of {shards_text(unled)}"))
     if backlog and backlog.paused.cursor and not backlog.paused.runs:
         why = f"only the newest runs of keyspace {evidence.keyspace} were read in time"
         skipped.append(Skipped(("runs_paused",), why, "kvctl doctor --timeout 60"))
