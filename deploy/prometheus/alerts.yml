@@ -174,6 +174,15 @@ groups:
           description: "Consistency is not affected. Beyond 5 s of skew, new sessions may be rejected until shard timestamps catch up."
           runbook: docs/alerts.md#kvstoreclockoff
 
+      - alert: KvstoreTimeOff
+        expr: max by (job, direction) (kvstore_time_offset_seconds) > 5
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "The store's time and the nodes' clocks differ: it is {{ $value | humanizeDuration }} {{ $labels.direction }}"
+          description: "Most clocks are or were wrong. Reads by time are wrong. Check the clocks before you restart a node."
+          runbook: docs/alerts.md#kvstoretimeoff
+
       - alert: KvstoreCertificateExpiring
         expr: kvstore_tls_expiry_seconds < 1209600
         for: 10m

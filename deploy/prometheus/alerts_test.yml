@@ -277,6 +277,22 @@ tests:
           - labels: 'ALERTS{alertname="KvstoreClockOff",alertstate="firing",instance="n1",job="kvstore",severity="warn"}'
             value: 1
 
+  - name: the store's time is ahead in a shard whose leader moves, and briefly behind in another
+    interval: 30s
+    input_series:
+      - {series: 'kvstore_time_offset_seconds{job="kvstore",instance="n1",direction="ahead"}', values: "600x2 0x10"}
+      - {series: 'kvstore_time_offset_seconds{job="kvstore",instance="n2",direction="ahead"}', values: "0x2 550x10"}
+      - {series: 'kvstore_time_offset_seconds{job="kvstore",instance="n2",direction="behind"}', values: "60 30 0x11"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="KvstoreTimeOff",alertstate="firing"}
+        eval_time: 100s
+        exp_samples: []
+      - expr: ALERTS{alertname="KvstoreTimeOff",alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: 'ALERTS{alertname="KvstoreTimeOff",alertstate="firing",direction="ahead",job="kvstore",severity="warn"}'
+            value: 1
+
   - name: a key group has outgrown a shard, whose leader moves from node to node
     interval: 30s
     input_series:

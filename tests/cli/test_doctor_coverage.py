@@ -80,6 +80,7 @@ REPORT = {"shard": 2, "index": 9, "replicas": [], "majority_hash": None}
 GROUP = {"id": 7, "replicas": [], "large_group": {"name": "{a}", "bytes": 80 << 20}}
 CUT = {"name": "a", "has_cut": True, "age_seconds": 301}
 ARCHIVE = {"location": "/a", "age_limit_seconds": 300, "keyspaces": [CUT]}
+TIME_OFF = {"ahead_ms": 5_100, "behind_ms": 0}
 ALERTS = {
     "KvstoreNodeDown": ("node_down", killed),
     "KvstoreNodeNotScraped": ("node_down", lambda: killed(heal=False)),
@@ -99,6 +100,7 @@ ALERTS = {
     "KvstoreApplyLag": ("apply_lag", lambda: replica(commit=1_002, applied=1)),
     "KvstoreLoopStall": ("stall", lambda: counting("loop_stall_seconds", 6)),
     "KvstoreClockOff": ("clock", lambda: node_with(clock_ms=1_100)),
+    "KvstoreTimeOff": ("store_time", lambda: having(statuses={"n2": {"store_time": TIME_OFF}})),
     "KvstoreCertificateExpiring": ("certificate", lambda: Node(ca=14 * DAY - 1).evidence()),
     "KvstoreOverloaded": ("queues_full", lambda: counting("proposals_dropped", 1)),
     "KvstoreHeavyKeyspace": ("overloaded", lambda: evidence(keyspaces=[row("shop", 50, 2)])),

@@ -184,6 +184,14 @@ async def test_a_clock_is_off(cluster: LocalCluster, prometheus: Prometheus) -> 
     await prometheus.wait_quiet("KvstoreClockOff")
 
 
+async def test_all_clocks_are_set_back(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreTimeOff"):
+        for node in cluster.nodes.values():
+            patch.setattr(node.clock, "wall_ms", lambda: SystemClock().wall_ms() - 20_000)
+        await prometheus.wait_firing("KvstoreTimeOff")
+    await prometheus.wait_quiet("KvstoreTimeOff", "KvstoreClockOff")
+
+
 async def test_a_certificate_nears_expiry(cluster: LocalCluster, prometheus: Prometheus, tmp_path: Path) -> None:
     ca = make_ca()
     cert, key = make_node(ca, "n2", ["127.0.0.1"], days=3).write(tmp_path, "n2")
