@@ -26,6 +26,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
+from kvstore.cli.server.host_link import RESTARTS
 from kvstore.client import Client
 from kvstore.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
 from kvstore.node.gauges import add_tls_gauge
@@ -75,11 +76,16 @@ def dials() -> Iterator[Dials]:
         yield dials
 
 
+restarts = {"n1,hung": 0}
+"""What a host's supervisor would report to its nodes."""
+
+
 @module_fixture
 async def cluster(dials: Dials) -> AsyncIterator[LocalCluster]:
     settings = {"election_ms": 600, "gossip_ms": 200, "flush_interval_ms": 500, "slow_request_ms": 100}
     async with LocalCluster(nodes=3, **settings) as one, one.client(timeout=2) as client:
         await report_cut(one, "/daily", 0, interval=86_400)  # gives the archive's queries samples
+        one.nodes["n1"].metrics.add_gauge(RESTARTS, lambda: restarts)
         writers = [asyncio.create_task(write(client, number)) for number in range(WRITERS)]
         yield one
         for writer in writers:
@@ -131,7 +137,7 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
         assert "$" not in asked
-        if re.search("kvstore_(worker|etcd)_", asked):  # neither runs here; test_files.py checks these names
+        if re.search("kvstore_(worker|etcd|host|output)_", asked):  # none runs here; test_files.py checks these names
             await prometheus.query(asked)
         else:
             await prometheus.wait_samples(re.sub(r"^(kvstore_disk_findings.*) > 0$", r"\1", asked))  # all 0 here
@@ -172,16 +178,18 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
 
 
 async def test_a_clock_is_off(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    class Ahead(SystemClock):
-        def wall_ms(self) -> int:
-            return super().wall_ms() + 3_000
-
-    environment = cluster.nodes["n2"].host.environment
-    clock, environment.clock = environment.clock, Ahead()
-    with expect("KvstoreClockOff"):
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreClockOff", "KvstoreNodeUnhealthy"):
+        patch.setattr(cluster.nodes["n2"].clock, "wall_ms", lambda: SystemClock().wall_ms() + 3_000)
         await prometheus.wait_firing("KvstoreClockOff", "n2")
-    environment.clock = clock
-    await prometheus.wait_quiet("KvstoreClockOff")
+        await prometheus.wait_firing("KvstoreNodeUnhealthy", "n2")
+    await prometheus.wait_quiet("KvstoreClockOff", "KvstoreNodeUnhealthy")
+
+
+async def test_the_supervisor_restarts_a_node(prometheus: Prometheus) -> None:
+    with expect("KvstoreNodeRestarted"):
+        restarts["n1,hung"] += 1
+        await prometheus.wait_firing("KvstoreNodeRestarted")
+    await prometheus.wait_quiet("KvstoreNodeRestarted")
 
 
 async def test_all_clocks_are_set_back(cluster: LocalCluster, prometheus: Prometheus) -> None:
