@@ -1,10 +1,10 @@
 """Counts down a shard's timers on this node's monotonic clock. Read state/timers.py first.
 
-Every replica counts from the moment it applies a timer's entry, so a new leader simply continues. A replica that did
-not see that moment, as after a restart, loads the timers in steps and derives their deadlines from checkpoints.
+Every replica counts from the moment it applies a timer's entry, so a new leader simply continues. It holds only the
+timers that are due next (timer_queue.py). It loads the others in steps when their time approaches, and derives their
+deadlines from timelines: its own, or the checkpoints if it did not see them start, as after a restart.
 
 Invariant: a deadline is at least the timer's duration after its entry was committed. The wall clock is never read.
-Invariant: the queue holds only stored timers, and all of them unless `loading`.
 """
 
 from __future__ import annotations
@@ -12,13 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.base.clock import Clock
-from kvstore.replica.timer_queue import TimerQueue
+from kvstore.base.errors import DamagedRecord
+from kvstore.replica.seen_starts import SeenStarts
+from kvstore.replica.timer_queue import Running, TimerPool, TimerQueue
 from kvstore.state import timeline
 from kvstore.state.timeline import Timeline
 from kvstore.state.timers import Timer, Timers
 from kvstore.storage.protocol import Record
 
-LOAD_STEP = 512
+LOAD_STEP = 240  # no more than one Expire step can take
+DAMAGED_RETRY_MS = 60_000
 RELOAD_GAIN_MS = 400  # loading again is worthwhile once a checkpoint shows that deadlines are this late
 CHECKPOINT_MS_MIN = 1_000
 CHECKPOINT_MS_MAX = 60_000
@@ -30,14 +33,15 @@ def checkpoint_interval(age_ms: int) -> int:
 
 
 class Countdown:
-    __slots__ = ("_clock", "_cursor", "_measured_at", "_outdated", "_starts", "_timers", "queue")
+    __slots__ = ("_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "queue")
 
-    def __init__(self, timers: Timers, clock: Clock) -> None:
+    def __init__(self, timers: Timers, clock: Clock, pool: TimerPool) -> None:
         self._timers = timers
         self._clock = clock
-        self.queue = TimerQueue()
+        self._pool = pool
+        self.queue = TimerQueue(pool, unread=bool(timers.elapsed))
         self._starts = timeline.shifted(timers.elapsed, self._now())
-        self._cursor = b"" if timers.elapsed else None  # the next key to load
+        self._seen = SeenStarts()
         self._outdated = False  # `_starts` gives notably earlier deadlines than the queue has
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
         self.serve_reads()
@@ -63,8 +67,9 @@ class Countdown:
                 queue.remove(key)
             else:
                 first = first or timer.serial
-                queue.set((now + timer.duration_ms, key, timer.serial))
+                queue.set((now + timer.duration_ms, key, timer.serial), now, restarted=timer.serial in timers.restarted)
         if first:
+            self._seen = self._seen.extended(first, timers.serial, now)
             self._starts = timeline.extended(self._starts, first, timers.serial, now)
         if timers.measured:
             self._learn(timeline.shifted(timers.elapsed, now), now)
@@ -76,28 +81,49 @@ class Countdown:
             old = timeline.span_of(self._starts, span.first)
             self._outdated |= old is not None and timeline.excess(old, span) > RELOAD_GAIN_MS
         self._starts = timeline.thinned(best, now)
+        if not best:
+            self._seen = SeenStarts()
 
     # -- loading
 
     @property
     def loading(self) -> bool:
-        return self._cursor is not None
+        return self.queue.has_unread
 
     def refresh(self) -> None:
         """Load again if that would correct deadlines. Only a leader needs to."""
-        if self._outdated and self._cursor is None:
-            self._outdated, self._cursor = False, b""
+        if self._outdated:
+            self._outdated = False
+            self.queue.read_again()
 
-    def load_step(self, start: bytes, end: bytes) -> int:
-        """Load some timers of the shard's current range, and return the effort in records. Raises DamagedRecord."""
-        assert self._cursor is not None
-        found, self._cursor = self._timers.page(min(end, max(start, self._cursor)), end, LOAD_STEP)
+    def load_step(self, start: bytes, end: bytes, *, keep_due: bool = False) -> int:
+        """Load some timers of the shard's current range if any are wanted, and return the effort in records.
+
+        For `keep_due`, see `TimerQueue.unpack`. Raises DamagedRecord, and postpones what it could not read.
+        """
         now = self._now()
-        for key, timer in found:
-            deadline, known = timer.deadline(self._starts, now), self.queue.get(key)
-            if known is None or deadline < known[0]:
-                self.queue.set((deadline, key, timer.serial))
-        return LOAD_STEP if self.loading else len(found)
+        if looked_up := self.queue.unpack(now, LOAD_STEP, self._is_stored, keep_due=keep_due):
+            return looked_up
+        if (bounds := self.queue.to_read(now)) is None:
+            return 0
+        low, high = bounds[0], min(end, bounds[1] or end)
+        try:
+            found, stop = self._timers.page(min(high, max(start, low)), high, LOAD_STEP)
+        except DamagedRecord as error:
+            self.queue.on_damage(low, error.data_key, now + DAMAGED_RETRY_MS)
+            raise
+        stop = stop if stop is not None and stop < high else None
+        self.queue.on_read(low, stop, self._running(found, now), now, keep_due=keep_due)
+        return LOAD_STEP if stop is not None else len(found) + 1
+
+    def _is_stored(self, running: Running) -> bool:
+        timer = self._timers.get(running[1])
+        return timer is not None and timer.serial == running[2]
+
+    def _running(self, timers: list[tuple[bytes, Timer]], now: int) -> list[Running]:
+        keys, serials = [key for key, _ in timers], [timer.serial for _, timer in timers]
+        starts = self._seen.tighten(keys, serials, timeline.lowered(self._starts, serials, [now] * len(timers)))
+        return [(at + timer.duration_ms, key, timer.serial) for at, (key, timer) in zip(starts, timers, strict=True)]
 
     # -- checkpoints
 
@@ -116,14 +142,15 @@ class Countdown:
     def measure(self) -> tuple[int, Timeline]:
         """The arguments of `Timers.checkpoint`. An empty timeline says that no timer is left."""
         self._measured_at = now = self._clock.boot_ms()
-        return self._timers.serial, timeline.shifted(self._starts, -now) if self.loading or self.queue else ()
+        return self._timers.serial, timeline.shifted(self._starts, -now) if self.queue else ()
 
     # -- reads
 
     def _remaining(self, key: bytes, timer: Timer) -> int:
         now, known = self._now(), self.queue.get(key)
-        deadline = timer.deadline(self._starts, now)
-        return max(1, (deadline if known is None else min(deadline, known[0])) - now)
+        if known is None:
+            return max(1, self._running([(key, timer)], now)[0][0] - now)
+        return max(1, min(timer.deadline(self._starts, now), known[0]) - now)
 
     def reader(self) -> Callable[[Record], int]:
         """A function from a stored timer to the milliseconds that it has left as of this call. For any thread."""
@@ -134,14 +161,14 @@ class Countdown:
 
     def split(self, key: bytes, timers: Timers) -> Countdown:
         """Return the countdown of the child that begins at `key`."""
-        child = Countdown(timers, self._clock)
+        child = Countdown(timers, self._clock, self._pool)
         child.queue = self.queue.split(key)
-        child._starts, child._cursor, child._outdated = self._starts, self._cursor, self._outdated
+        child._starts, child._seen, child._outdated = self._starts, self._seen, self._outdated
         return child
 
     def absorb(self, key: bytes, source: Countdown) -> None:
         """Continue the timers of the merge source, which began at `key`."""
         self.queue.absorb(key, source.queue)
         self._starts = timeline.loosest(self._starts, source._starts)
-        self._cursor = min([one for one in (self._cursor, source._cursor) if one is not None], default=None)
+        self._seen = self._seen.joined(key, source._seen)
         self._outdated |= source._outdated

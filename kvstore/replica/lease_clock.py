@@ -21,7 +21,7 @@ from kvstore.operations import Mutation
 from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
 from kvstore.replica.countdown import Countdown, checkpoint_interval
 from kvstore.replica.environment import Environment
-from kvstore.replica.timer_queue import Running
+from kvstore.replica.timer_queue import Running, TimerPool
 from kvstore.state.lease_records import SWEEP, lease_id
 from kvstore.state.shard import ShardState
 
@@ -86,7 +86,8 @@ class LeaseClock:
     def __init__(self, state: ShardState, environment: Environment, countdown: Countdown | None = None) -> None:
         self._state = state
         self._environment = environment
-        self.countdown = countdown or Countdown(state.leases.timers, environment.clock)
+        # All are held: renewals keep them near, and `_note_backlog` needs their deadlines.
+        self.countdown = countdown or Countdown(state.leases.timers, environment.clock, TimerPool(bounded=False))
         self._term = 0  # in which this replica has been accepting renewals
         self._grace_until = 0
         self._grace_serial = 0  # later timers started after the interruption

@@ -43,12 +43,29 @@ def span_of(timeline: Timeline, serial: int) -> Span | None:
     return timeline[at] if at < len(timeline) and timeline[at].first <= serial else None
 
 
-def extended(timeline: Timeline, first: int, last: int, now: int) -> Timeline:
-    """Add the newest timers, which started by `now`."""
+def lowered(timeline: Timeline, serials: list[int], times: list[int]) -> list[int]:
+    """For each serial number, the earlier of its time and its start, if it has one."""
+    times, lasts = list(times), list(map(_LAST, timeline))
+    for place, serial in enumerate(serials if timeline else ()):
+        if (at := bisect_left(lasts, serial)) < len(lasts) and (span := timeline[at]).first <= serial:
+            if (start := serial // SERIALS_PER_MS + span.offset) > span.latest:  # `Span.start`, without the calls
+                start = span.latest
+            if start < times[place]:
+                times[place] = start
+    return times
+
+
+def appended(timeline: Timeline, first: int, last: int, now: int, jitter_ms: int) -> Timeline:
+    """Add the newest timers, which started by `now`. Their bounds are at most twice the jitter too late."""
     offset = now - first // SERIALS_PER_MS
-    if timeline and 0 <= (tail := timeline[-1]).offset - offset <= 2 * JITTER_MS:
+    if timeline and 0 <= (tail := timeline[-1]).offset - offset <= 2 * jitter_ms:
         return (*timeline[:-1], Span(tail.first, last, tail.offset, now))
-    timeline = (*timeline, Span(first, last, offset + JITTER_MS, now))
+    return (*timeline, Span(first, last, offset + jitter_ms, now))
+
+
+def extended(timeline: Timeline, first: int, last: int, now: int) -> Timeline:
+    """Like `appended`, and thinned if it has grown long."""
+    timeline = appended(timeline, first, last, now, JITTER_MS)
     return thinned(timeline, now) if len(timeline) > 2 * SPANS_MAX else timeline
 
 

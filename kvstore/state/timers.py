@@ -17,6 +17,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.state.data import ShardData
 from kvstore.state.timeline import SERIALS_PER_MS, Span, Timeline, after, loosest, span_of
+from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import Held, Record
 
 _RECORD = struct.Struct(">QQ")
@@ -46,7 +47,9 @@ class TimersMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
 class Timers:
     """The timers of one plane. All keys are full keys, without the plane's byte."""
 
-    __slots__ = ("_before", "_store", "_undo", "changed", "elapsed", "measured", "plane", "remaining", "serial")
+    __slots__ = (
+        "_before", "_store", "_undo", "changed", "elapsed", "measured", "plane", "remaining", "restarted", "serial",
+    )  # fmt: skip
 
     def __init__(self, store: ShardData, plane: bytes, meta: TimersMeta | None) -> None:
         self._store = store
@@ -54,6 +57,7 @@ class Timers:
         self.serial, self.elapsed = self._before = (0, ()) if meta is None else (meta.serial, meta.elapsed)
         self._undo: list[tuple[bytes, Held]] = []
         self.changed: list[tuple[bytes, Timer | None]] = []  # by the last entry, in order; None = cancelled
+        self.restarted: set[int] = set()  # the serial numbers among them that replaced a key's TTL
         self.measured = False  # the last entry had a checkpoint
         self.remaining: Callable[[bytes, Timer], int] = lambda key, timer: timer.duration_ms
         """Milliseconds left, for reads only. The replica replaces this upper bound with its own count."""
@@ -66,6 +70,7 @@ class Timers:
         self._before = (self.serial, self.elapsed)
         self.measured = False
         self.changed.clear()
+        self.restarted.clear()
         self._undo.clear()
 
     def roll_back(self) -> None:
@@ -101,8 +106,16 @@ class Timers:
             first, elapsed = elapsed[-1].first, elapsed[:-1]
         self.elapsed = (*elapsed, Span(first, serial, -(first // SERIALS_PER_MS), 0))
         stored = self.plane + key
+        if self.plane == TIMERS and self._is_stored(stored):  # a replica knows every lease's timer without looking
+            self.restarted.add(serial)
         self._undo.append((stored, self._store.put(stored, Record(_RECORD.pack(serial, duration_ms), 1, 1, 1))))
         self.changed.append((key, Timer(serial, duration_ms)))
+
+    def _is_stored(self, stored: bytes) -> bool:
+        try:
+            return self._store.exists(stored)
+        except DamagedRecord:  # the answer is only for counting, so it must not fail a write
+            return True
 
     def cancel(self, key: bytes, serial: int | None = None) -> bool:
         """Remove the key's timer, unless it has another serial number. Return whether one was removed."""

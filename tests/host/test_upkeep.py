@@ -16,9 +16,16 @@ from kvstore.host.upkeep import EXPIRE_KEYS_MAX, WORK_PER_MS
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
+from kvstore.replica import timer_queue
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, split_at
 from tests.replica.world import SHARD, SimNode, World, simulated
+
+
+@pytest.fixture(params=["held", "loaded again"])
+def timers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param != "held":
+        monkeypatch.setattr(timer_queue, "NEAR_MS", 800)
 
 
 def learn(node: SimNode, version: int = 1, **tenant: int) -> Retention:
@@ -99,6 +106,7 @@ async def test_long_keys_need_the_keyspace_option() -> None:
         await assert_expiry(world, await timed(leader, 1, bytes(4_096)), bytes(4_096))
 
 
+@pytest.mark.usefixtures("timers")
 @simulated
 async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing() -> None:
     async with World() as world:
@@ -133,6 +141,7 @@ async def test_a_full_disk_drops_history_and_still_expires(on_leader: bool) -> N
 
 
 @pytest.mark.parametrize("jump_ms", [-3_600_000, 3_600_000])
+@pytest.mark.usefixtures("timers")
 @simulated
 async def test_clock_jumps_and_leader_changes_do_not_move_a_deadline(jump_ms: int) -> None:
     async with World() as world:
@@ -146,6 +155,7 @@ async def test_clock_jumps_and_leader_changes_do_not_move_a_deadline(jump_ms: in
         await assert_expiry(world, deadline, b"k")
 
 
+@pytest.mark.usefixtures("timers")
 @simulated
 async def test_splits_and_merges_do_not_move_a_deadline() -> None:
     async with World() as world:
@@ -159,6 +169,7 @@ async def test_splits_and_merges_do_not_move_a_deadline() -> None:
 
 
 @pytest.mark.parametrize("flush_interval_ms", [100, 3_600_000])
+@pytest.mark.usefixtures("timers")
 @simulated
 async def test_restarting_all_nodes_loses_at_most_a_checkpoint_interval(flush_interval_ms: int) -> None:
     async with World(flush_interval_ms=flush_interval_ms) as world:
@@ -177,6 +188,7 @@ async def test_restarting_all_nodes_loses_at_most_a_checkpoint_interval(flush_in
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.usefixtures("timers")
 @simulated
 async def test_a_returning_node_learns_how_long_it_was_down(snapshot: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.host.flush.LOG_KEEP_BYTES", 500 if snapshot else 1 << 20)
@@ -208,3 +220,42 @@ async def test_mass_expiry_is_paced_and_survives_lost_proposals() -> None:
         world.network.heal()
         await world.until(lambda: not any(node.replica.countdown.queue for node in world.nodes.values()))
         assert leader.replica.state.revision == 2 * len(keys)
+
+
+def timer_bytes(node: SimNode) -> int:
+    partitions = node.replica.countdown.queue._partitions
+    return sum(len(one.live) * timer_queue.HELD_BYTES + len(one.packed) for one in partitions)
+
+
+@simulated
+async def test_more_timers_than_fit_expire_on_time_under_a_new_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timer_queue, "POOL_BYTES", 30_000)
+    async with World() as world:
+        leader, keys = await world.leader(), [b"%04d" % number for number in range(3_000)]
+        await timed(leader, 3_600, *keys[::3])
+        await timed(leader, 1, *keys[1::3])  # restarted below, and counted once
+        first, second = await timed(leader, 5, *keys[1::3]), await timed(leader, 7, *keys[2::3])
+        await asyncio.sleep(0.5)
+        for node in world.nodes.values():
+            assert len(node.replica.countdown.queue) == len(keys)
+            assert 0 < timer_bytes(node) <= 30_000
+        await leader.crash()
+        await assert_expiry(world, first, *keys[1::3], late=0.5)
+        await assert_expiry(world, second, *keys[2::3], late=0.5)
+        leader = await world.leader()
+        assert (len(leader.replica.countdown.queue), timer_bytes(leader)) == (1_000, 0)
+
+
+@simulated
+async def test_steps_that_do_not_commit_hold_few_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.host.upkeep.EXPIRING_MAX", 300)
+    async with World() as world:
+        leader, keys = await world.leader(), [b"%d" % number for number in range(1_000)]
+        await timed(leader, 1, *keys)
+        await asyncio.sleep(0.9)
+        world.isolate(leader)
+        await asyncio.sleep(0.5)
+        assert leader.replica.proposals.operations == 2 * EXPIRE_KEYS_MAX
+        world.network.heal()
+        await world.until(lambda: not any(node.replica.countdown.queue for node in world.nodes.values()))
+        assert not leader.host.core.upkeep._expiring

@@ -1,4 +1,4 @@
-"""The timer queue agrees with a dictionary under random operations."""
+"""A timer queue that holds all its timers agrees with a dictionary under random operations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.replica import timer_queue
 @pytest.mark.parametrize("seed", range(3))
 def test_against_a_dictionary(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timer_queue, "PARTITION_MAX", 16)
-    rng, queue, model = random.Random(seed), timer_queue.TimerQueue(), {}
+    rng, queue, model = random.Random(seed), timer_queue.TimerQueue(timer_queue.TimerPool()), {}
     for serial in range(2_000):
         key, now = bytes([rng.randrange(200)]), rng.randrange(100)
         taken = queue.take(now, 5)
@@ -24,9 +24,8 @@ def test_against_a_dictionary(seed: int, monkeypatch: pytest.MonkeyPatch) -> Non
             queue.absorb(key, right)
         elif rng.random() < (0.8 if serial < 1_000 else 0.1):
             model[key] = (rng.randrange(100), key, serial)
-            queue.set(model[key])
-        else:
-            model.pop(key, None)
+            queue.set(model[key], now)
+        elif model.pop(key, None):
             queue.remove(key)
         queue.put_back(taken)
         assert (len(queue), queue.get(key)) == (len(model), model.get(key))
