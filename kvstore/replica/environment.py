@@ -30,6 +30,7 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.replica.backlog import BULK, NODE_WINDOW
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.slow_requests import SlowLog
+from kvstore.replica.timer_queue import TimerPool
 from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
 
@@ -156,6 +157,7 @@ class Environment:
     large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
     backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
+    timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
     _routes: RouteTable | None = field(default=None, init=False)
     _sweeper: Sweeper | None = field(default=None, init=False)

@@ -130,7 +130,7 @@ class Replica:
         self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
-            self.countdown = Countdown(state.timers, environment.clock)
+            self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool)
             self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
             self.note_locks()
@@ -517,7 +517,7 @@ class Replica:
         self.state = state
         self.has_damage = self.backup_failed = False
         self.note_locks()
-        self.countdown = Countdown(state.timers, self.environment.clock)
+        self.countdown = Countdown(state.timers, self.environment.clock, self.environment.timer_pool)
         self.lease_clock = LeaseClock(state, self.environment)
         self.environment.work.upkeep_wanted[self.group] = None
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
