@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.replica.countdown import LOAD_STEP, Countdown
+from kvstore.replica.countdown import DAMAGED_RETRY_MS, LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.footprints import read_key, read_lease
 from kvstore.replica.maintainer import FULL_DISK, FULL_DISK_HISTORY_MS
@@ -27,14 +27,15 @@ from kvstore.state.maintenance import Checkpoint, Compact, Expire, ExpireLeases
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import StateStore
 
-WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half of one
+WORK_PER_MS = 50  # the budget, in expired keys
+LOADED_PER_WORK = 4  # loading this many timers counts as one
 TURN_WORK = 200  # a keyspace's turn ends with the visit that uses this up
 PROPOSAL_COST = 40
 LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
+EXPIRING_MAX = 16_384  # keys in the node's pending steps; beyond that, a shard has one step at a time
 LOCKED_RETRY_MS = 100
-DAMAGED_RETRY_MS = 60_000
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
@@ -59,6 +60,7 @@ class Upkeep:
         self._full_peers: dict[str, int] = {}  # by node: until when
         self._conditions: object = None
         self._work_left = 0
+        self._expiring = 0  # keys in pending Expire steps
 
     def on_change(self, replica: Replica) -> None:
         """Handle a leader's new term or descriptor. A new member needs a checkpoint before it may come to lead."""
@@ -100,6 +102,8 @@ class Upkeep:
                 del self._alarm_of[group]
                 wanted[group] = None
         self._note_stall(now_ms)
+        if environment.timer_pool.needs_balance:
+            self._balance_timers(now_ms)
         self._work_left = WORK_PER_MS * min(environment.config.tick_ms, 100)
         self._queue_wanted()
         while self._turns and self._work_left > 0:
@@ -141,6 +145,7 @@ class Upkeep:
             if replica.committed:
                 self._environment.work.behind[replica.group] = None
                 self._mark(replica)
+        expires = _may_propose(replica) and bool(state.timers.elapsed) and state.deletion is None
         if _may_propose(replica):
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
@@ -149,7 +154,8 @@ class Upkeep:
                 replica.maintainer.continue_delete(state)
             if state.timers.elapsed:
                 countdown.refresh()
-                self._expire(replica, state, now_ms)
+                if expires:
+                    self._expire(replica, state, now_ms)
                 self._checkpoint(replica, state, countdown, now_ms)
             leases.serve(replica.raw.term, replica.stamp_now)
             if state.leases.timers.elapsed:
@@ -165,14 +171,35 @@ class Upkeep:
         elif replica.is_leader and replica.holds_requests:
             self._is_due(replica, now_ms + 1, now_ms)  # a dropped PrepareMerge leaves no other trace
             leases.interrupt()
-        for one in (countdown, leases.countdown):
-            if one.loading:
-                try:
-                    self._work_left -= one.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
-                    self._wanted[replica.group] = None
-                except DamagedRecord as error:  # the remaining timers wait for the repair, and the keys are served
-                    replica.report_damage(error)
-                    self._work_left -= LOAD_STEP // 2
+        if shed := countdown.queue.shed():
+            self._work_left -= shed // LOADED_PER_WORK
+            self._wanted[replica.group] = None
+        if not expires:
+            self._load(replica, state, countdown, now_ms)
+        self._load(replica, state, leases.countdown, now_ms)
+
+    def _load(
+        self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int, *, keep_due: bool = False
+    ) -> bool:
+        """Load some timers if any are wanted, and return whether it did."""
+        try:
+            effort = countdown.load_step(state.descriptor.start, state.descriptor.end, keep_due=keep_due)
+        except DamagedRecord as error:  # those timers wait for the repair, and the keys are served
+            replica.report_damage(error)
+            effort = LOAD_STEP
+        if effort:
+            self._work_left -= effort // LOADED_PER_WORK + 2
+            self._wanted[replica.group] = None
+        else:
+            self._is_due(replica, countdown.queue.read_at(), now_ms)
+        return bool(effort)
+
+    def _balance_timers(self, now_ms: int) -> None:
+        pool, falls = self._environment.timer_pool, self._environment.timer_pool.falls
+        timed = [one for one in self._replicas.values() if one.state is not None and one.state.timers.elapsed]
+        pool.balance([one.countdown.queue for one in timed], now_ms)
+        if pool.falls != falls:
+            self._wanted.update(dict.fromkeys([one.group for one in timed]))
 
     def _is_due(self, replica: Replica, at: int | None, now_ms: int) -> bool:
         """Whether that time has come. If not, visit the replica again by then."""
@@ -200,16 +227,36 @@ class Upkeep:
             replica.maintainer.stage(state, Compact(keep_ms))
 
     def _expire(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        """Timers are loaded only when those that are due can be taken at once. So a mass expiry reads each once."""
+        if self._stage_expiry(replica, state, now_ms) and self._load(
+            replica, state, replica.countdown, now_ms, keep_due=True
+        ):
+            self._stage_expiry(replica, state, now_ms)
+
+    def _stage_expiry(self, replica: Replica, state: ShardState, now_ms: int) -> bool:
+        """Return whether no held timer is due any more, and there is room for another step."""
         queue, maintainer = replica.countdown.queue, replica.maintainer
-        if state.deletion is not None:
-            return
-        if maintainer.pending(Expire) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
-            due = self._intact(replica, queue, read_key, now_ms, queue.take(now_ms, EXPIRE_KEYS_MAX))
-            step = Expire(state.timers.plane, [(key, serial) for _, key, serial in due])
-            retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
-            maintainer.stage(state, step, partial(queue.put_back, due, retry_at))
-            self._work_left -= len(due)
-            self._wanted[replica.group] = None  # continue after the other shards
+        if not self._may_expire(replica):
+            return False
+        if not self._is_due(replica, queue.earliest(), now_ms):
+            return True
+        taken = queue.take(now_ms, EXPIRE_KEYS_MAX)
+        due = self._intact(replica, queue, read_key, now_ms, taken)
+        retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
+
+        def done() -> None:
+            self._expiring -= len(due)
+            queue.put_back(due, retry_at)
+
+        self._expiring += len(due)
+        maintainer.stage(state, Expire(state.timers.plane, [(key, serial) for _, key, serial in due]), done)
+        self._work_left -= len(due)
+        self._wanted[replica.group] = None  # continue after the other shards
+        return len(taken) < EXPIRE_KEYS_MAX and self._may_expire(replica)
+
+    def _may_expire(self, replica: Replica) -> bool:
+        pending = replica.maintainer.pending(Expire)
+        return not pending or (pending < EXPIRES_PENDING_MAX and self._expiring < EXPIRING_MAX)
 
     def _note_behind(self, replica: Replica, now_ms: int) -> None:
         """A holder sends its next renewal only when the last one has been answered."""
