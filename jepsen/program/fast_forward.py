@@ -73,7 +73,8 @@ class FastForward:
 
     def _next_expiry(self, leaders: list[Replica], leases: dict[int, Holding]) -> float:
         """The loop time of the next expiry, or of the next renewal that might fail."""
-        times = [at_ms / 1_000 for leader in leaders if (at_ms := leader.countdown.queue.earliest()) is not None]
+        queues = [leader.countdown.queue for leader in leaders]
+        times = [at_ms / 1_000 for one in queues for at_ms in (one.earliest(), one.read_at()) if at_ms is not None]
         held = set()
         for leader in leaders:
             for at_ms, key, _ in _lease_timers(leader):
@@ -106,7 +107,7 @@ def _extend(leases: dict[int, Holding], replicas: list[Replica], seconds: float)
         queue = replica.lease_clock.countdown.queue
         for at_ms, key, serial in _lease_timers(replica):
             if not key.endswith(SWEEP) and lease_id(key) in leases:
-                queue.set((at_ms + math.ceil(seconds * 1_000), key, serial))
+                queue.set((at_ms + math.ceil(seconds * 1_000), key, serial), at_ms)
 
 
 def _hide_outage(cluster: SimCluster, seconds: float) -> None:

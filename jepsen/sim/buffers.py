@@ -1,4 +1,4 @@
-"""Shrinks the buffers and pages of watches, which the workloads' small values would never fill."""
+"""Shrinks the buffers and pages of watches, and the memory for timers, which the workloads would never fill."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from unittest.mock import patch
 SMALL = {
     "kvstore.client.subscription.WINDOW_BYTES": 400,
     "kvstore.client.subscription.CREDIT_STEP_BYTES": 100,
+    "kvstore.replica.countdown.LOAD_STEP": 3,
+    "kvstore.replica.timer_queue.NEAR_MS": 1_000,
+    "kvstore.replica.timer_queue.PARTITION_MAX": 16,
+    "kvstore.replica.timer_queue.POOL_BYTES": 500,
     "kvstore.service.watch.deltas.PAGE_BYTES": 4_000,
     "kvstore.service.watch.recent.BYTES_MAX": 4_000,
     "kvstore.state.history_reads.READ_BYTES_MAX": 16_000,
@@ -24,7 +28,7 @@ SMALL_DELETES = {
 
 @contextmanager
 def small_buffers(*, deletes: bool = False) -> Iterator[None]:
-    """Slow readers then run out of credit, and catch up from history in several pages."""
+    """Slow readers then run out of credit, and catch up from history in several pages. Most timers are not held."""
     with ExitStack() as stack:
         for name, value in (SMALL | SMALL_DELETES if deletes else SMALL).items():
             stack.enter_context(patch(name, value))
