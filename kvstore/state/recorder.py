@@ -191,7 +191,8 @@ class Recorder:
             return NOT_ACTIVATED
         self.end_changes()  # pins decide what is recorded
         revision, stamp = self._executor.revision, self._executor.stamp
-        changed = pins.changed(self.history.pins, operation, revision=revision, floor=self.history.floor(), stamp=stamp)
+        floor, shared = self.history.floor(), self._executor.rules >= RULES_0_5
+        changed = pins.changed(self.history.pins, operation, revision=revision, floor=floor, stamp=stamp, shared=shared)
         if not isinstance(changed, Failure):
             self.history = msgspec.structs.replace(self.history, pins=changed).trimmed()
         self.begin_changes()

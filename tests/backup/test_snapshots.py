@@ -6,14 +6,16 @@ import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 import pytest
 
 from kvstore.backup import fetch
 from kvstore.backup.run import BackupRun
-from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
+from kvstore.base.errors import DiskFull, Invalid, Overloaded, Timeout, Unavailable
 from kvstore.cli.backups.backup_scope import BackupScope
 from kvstore.cli.failure import CommandFailed
 from kvstore.client import snapshot as client_snapshot
@@ -321,3 +323,23 @@ def test_a_backup_holds_only_pins_that_yield_to_writes(bank, monkeypatch):
     monkeypatch.setattr(pins, "changed", recording)
     assert bank.back_up()["per_shard"] == []
     assert {pin.yields for pin in held} == {True}
+
+
+def test_a_flood_of_snapshots_stops_neither_another_client_nor_a_backup(bank, monkeypatch):
+    monkeypatch.setattr(pins, "PINS_MAX", pins.CUTS_RESERVED + 16)
+    with ExitStack() as stack:
+        for _ in range(12):
+            stack.enter_context(bank.kv.snapshot())
+        with pytest.raises(Overloaded, match="its share") as refused:
+            stack.enter_context(bank.kv.snapshot(timeout=0.9))
+        assert (refused.value.reason, refused.value.definite) == ("share_exceeded", True)
+        with bank.cluster.sync_client(keyspace=bank.name) as other, other.snapshot() as view:
+            assert view.count() == len(ACCOUNTS)
+        take = Request(f"http://{bank.cluster.endpoints[0].removeprefix('http://')}/v1/snapshots/{bank.name}", b"")
+        for _ in range(3):  # each on a new connection, until the address has used its share
+            urlopen(take).close()
+        with pytest.raises(HTTPError) as error:
+            urlopen(take)
+        with error.value as response:
+            assert (response.status, response.headers["Retry-After"]) == (429, "1")
+        assert bank.back_up()["per_shard"] == []

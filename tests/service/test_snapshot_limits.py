@@ -30,7 +30,7 @@ def test_an_open_snapshot_survives_a_quorum_outage_longer_than_its_ttl():
 
 
 def test_a_flood_of_snapshots_is_refused_and_leaves_others_open(monkeypatch):
-    monkeypatch.setattr(pins, "PINS_MAX", 8)
+    monkeypatch.setattr(pins, "PINS_MAX", pins.CUTS_RESERVED + 11)  # of which one connection gets 8
 
     async def scenario(world):
         kv = world.kv

@@ -1,11 +1,14 @@
 """The limit on pins, and their lifetime across leader changes."""
 
+import itertools
+
 import pytest
 
 from kvstore.base.errors import Code
 from kvstore.operations import GetAt, Put
-from kvstore.state.maintenance import Compact
-from kvstore.state.pins import PIN_LOST, PINS_MAX, TOO_MANY_PINS
+from kvstore.operations.snapshots import ChangePin, PinCut, PinHistory
+from kvstore.state.maintenance import RULES_0_5, Activate, Compact
+from kvstore.state.pins import PIN_LOST, PINS_MAX, SHARE_USED, TOO_MANY_PINS, new_id
 from kvstore.state.shard import ShardState
 from tests.state.test_history import Keyspace
 from tests.state.test_past_scan import OFF, pin
@@ -29,6 +32,59 @@ def test_a_flood_is_refused_and_open_snapshots_go_on():
     assert space.read(GetAt(0, b"a", 1)).value == b"old"
     pin(space, 0, create=False, number=1)
     assert pin(space, number=PINS_MAX) == [(b"", 2)]
+
+
+NUMBERS = itertools.count()
+
+
+def shared_space():
+    space = Keyspace(OFF)
+    space.maintain(space.shards[0], Activate(OFF, RULES_0_5))
+    return space
+
+
+def flood(space, caller, connection=None, kind=ChangePin):
+    """Take pins until one is refused, by default each on a new connection. Return their ids and the refusal."""
+    ids = []
+    while True:
+        number = next(NUMBERS)
+        one = new_id(caller, connection or str(number), number.to_bytes(16, "little"))
+        (result,) = space.do(space.shards[0], kind(0, b"", b"", 60_000, one, True))
+        if not isinstance(result, int):
+            return ids, result
+        ids.append(one)
+
+
+@pytest.mark.parametrize("kind", [ChangePin, PinHistory])
+def test_a_connection_and_a_caller_leave_pins_for_others(kind):
+    space = shared_space()
+    ids, refused = flood(space, "a", "only", kind)
+    assert (len(ids), refused) == (180, SHARE_USED)
+    ids, refused = flood(space, "a", kind=kind)
+    assert (len(ids), refused) == (225 - 180, SHARE_USED)
+    assert flood(space, "b")[0]
+    assert flood(space, "a", "only", PinCut)[0]
+
+
+def test_a_flood_of_cuts_leaves_pins_for_others():
+    space = shared_space()
+    assert flood(space, "a")[0]
+    assert flood(space, "a", kind=PinCut)[1] == SHARE_USED
+    assert flood(space, "b", kind=PinCut)[0]
+
+
+def test_many_callers_leave_pins_for_cuts():
+    space = shared_space()
+    assert [flood(space, caller)[1] for caller in "abcde"][-1] == TOO_MANY_PINS
+    assert len(flood(space, "a", kind=PinCut)[0]) == 15
+
+
+def test_a_caller_at_its_share_can_renew_repeat_and_replace_a_pin():
+    space = shared_space()
+    (first, *_), _ = flood(space, "a", "only")
+    for ttl_ms, create in ((60_000, False), (60_000, True), (0, False)):
+        assert space.do(space.shards[0], ChangePin(0, b"", b"", ttl_ms, first, create)) == [0]
+    assert len(flood(space, "a", "only")[0]) == 1
 
 
 @pytest.mark.parametrize("activated", [False, True])
