@@ -112,7 +112,7 @@ REASONS: Mapping[str, CodeInfo] = {
     "share_exceeded": replace(
         CODES[Code.OVERLOADED],
         retry_after_ms=1_000,
-        meaning="The keyspace already uses its share of this node's watches, backups or buffers.",
+        meaning="The keyspace or caller already uses its share of watches, backups, buffers or open snapshots.",
         hint="Retry after the indicated delay, or use another node.",
     ),
     "quota_exceeded": replace(

@@ -36,6 +36,7 @@ class Caller(msgspec.Struct, frozen=True, gc=False):
     proof: bytes | str | None = None  # a token's hash, or a verified certificate's common name
     expires_ms: int = 0  # of the certificate
     peer: bool = False  # another node, acting for `name`
+    port: int = 0  # tells connections apart; set only where a snapshot can be taken
 
 
 ANONYMOUS = Caller()

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from kvstore.base.errors import Invalid, KVError, Retry, StaleRoute, TooLarge, Unavailable
+from kvstore.base.errors import Invalid, KVError, Retry, ShareExceeded, StaleRoute, TooLarge, Unavailable
 from kvstore.base.limits import POSITION_PIECES_MAX, SESSION_BYTES
 from kvstore.base.position import Position
 from kvstore.base.resume_token import origin_of
@@ -40,10 +40,11 @@ from kvstore.operations.snapshots import (
     TakeSnapshot,
 )
 from kvstore.operations.two_phase import Attempt, Prepare, Prepared, Resolve, Resolved
+from kvstore.service.authenticator import Caller
 from kvstore.service.commit.admission import SHARD_COST, CommitAdmission
 from kvstore.service.handlers import Call
 from kvstore.service.shards import Shards
-from kvstore.state.pins import TOO_MANY_PINS
+from kvstore.state.pins import TOO_MANY_PINS, new_id
 
 LOCK_SECONDS = 1.0  # a lock takes two round trips: to the shard's leader, and on to its followers
 CLEANUP_SECONDS = 1.5
@@ -64,7 +65,7 @@ class Snapshots:
     async def take(self, call: Call, request: TakeSnapshot) -> SnapshotTaken:
         deadline = asyncio.get_running_loop().time() + call.timeout_ms / 1_000
         keys = _Range(self._shards, call.keyspace, request.start, request.end)
-        pin, kind = self._shards.environment.rng.randbytes(PIN_ID_BYTES), ChangePin
+        pin, kind = self._pin_id(call.caller), ChangePin
         if type(request) is TakeCut:
             self._shards.router.require(Feature.ARCHIVE)
             kind = PinCut
@@ -89,6 +90,13 @@ class Snapshots:
                 raise
         self._shards.environment.metrics.read_snapshots += 1
         return SnapshotTaken(SnapshotToken(pin, origin_of(self._cluster, call.keyspace), position).encode())
+
+    def _pin_id(self, caller: Caller) -> bytes:
+        """A caller is its credential, or without one its address."""
+        environment = self._shards.environment
+        who = f"name {caller.name}" if caller.name else f"address {caller.address}"
+        connection = f"{caller.address} {caller.port} {environment.node}"
+        return new_id(who, connection, environment.rng.randbytes(PIN_ID_BYTES))
 
     async def renew(self, call: Call, request: RenewSnapshot) -> int:
         token = self._token(call, request)
@@ -202,7 +210,8 @@ class _Range:
                         results[start] = await self._send(step(start, end), routes[0])
                     return
                 except KVError as error:
-                    if error.info.retry == Retry.NEVER or error.message == TOO_MANY_PINS.message:
+                    no_pin = isinstance(error, ShareExceeded) or error.message == TOO_MANY_PINS.message
+                    if no_pin or error.info.retry == Retry.NEVER:
                         raise
                     reason = error.message
                 await asyncio.sleep(pause)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from kvstore.base.errors import KVError
 from kvstore.meta.policy import hash_token
@@ -46,6 +47,12 @@ def identify(
 def caller_of(request: web.Request) -> Caller:
     caller: Caller = request.get(CALLER, ANONYMOUS)
     return caller
+
+
+def note_connection(request: web.Request) -> None:
+    """Add the address and port to the request's caller, also if authentication is off."""
+    if peer := request.get_extra_info("peername"):
+        request[CALLER] = replace(caller_of(request), address=str(peer[0]), port=peer[1])
 
 
 def principal_of(request: web.Request) -> Principal:

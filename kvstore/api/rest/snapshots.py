@@ -9,6 +9,7 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
+from kvstore.api.http.identity import note_connection
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of, ttl_in
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.cursors import span_of
@@ -50,6 +51,7 @@ class SnapshotEndpoint:
         kind = TakeCut if flag_in(query, "archive") else TakeSnapshot
         operation = kind(0, span.start, span.end, ttl_in(query) or SNAPSHOT_TTL_MS)
         check_snapshot_operation(operation)
+        note_connection(request)
         taken = await self._call(request, query).read(operation)
         assert type(taken) is SnapshotTaken, f"taking a snapshot returned {type(taken).__name__}"
         # A cut's time is read after it is taken, so that it holds no later write.

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 
 from aiohttp import web
 
-from kvstore.api.http.identity import caller_of, watch_access
+from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_pace import PEERS, InputPace
@@ -78,6 +78,7 @@ class StreamEndpoint:
         connection = _Connection(
             request, channel, self._refusals, self._pace, self._heartbeat_seconds, self._service.after_iteration
         )
+        note_connection(request)
         connection.session = self.session(connection.wake, caller_of(request))
         connection.session.peer = caller_of(request).peer
         self._open[connection] = None
