@@ -17,6 +17,7 @@ from heapq import heappop, heappush
 from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.replica.backlog import BULK
 from kvstore.replica.countdown import DAMAGED_RETRY_MS, LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.footprints import read_key, read_lease
@@ -34,7 +35,8 @@ PROPOSAL_COST = 40
 LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
-EXPIRING_MAX = 16_384  # keys in the node's pending steps; beyond that, a shard has one step at a time
+EXPIRING_MAX = 8_192  # keys in the node's pending steps; beyond that, a shard has one step at a time
+CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; more wait for a flush
 LOCKED_RETRY_MS = 100
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
@@ -61,6 +63,7 @@ class Upkeep:
         self._conditions: object = None
         self._work_left = 0
         self._expiring = 0  # keys in pending Expire steps
+        self._crowded = 0  # keys expired since the memory tables last had room
 
     def on_change(self, replica: Replica) -> None:
         """Handle a leader's new term or descriptor. A new member needs a checkpoint before it may come to lead."""
@@ -236,7 +239,7 @@ class Upkeep:
     def _stage_expiry(self, replica: Replica, state: ShardState, now_ms: int) -> bool:
         """Return whether no held timer is due any more, and there is room for another step."""
         queue, maintainer = replica.countdown.queue, replica.maintainer
-        if not self._may_expire(replica):
+        if not self._may_expire(replica, now_ms):
             return False
         if not self._is_due(replica, queue.earliest(), now_ms):
             return True
@@ -249,12 +252,19 @@ class Upkeep:
             queue.put_back(due, retry_at)
 
         self._expiring += len(due)
+        self._crowded += len(due)
         maintainer.stage(state, Expire(state.timers.plane, [(key, serial) for _, key, serial in due]), done)
         self._work_left -= len(due)
         self._wanted[replica.group] = None  # continue after the other shards
-        return len(taken) < EXPIRE_KEYS_MAX and self._may_expire(replica)
+        return len(taken) < EXPIRE_KEYS_MAX and self._may_expire(replica, now_ms)
 
-    def _may_expire(self, replica: Replica) -> bool:
+    def _may_expire(self, replica: Replica, now_ms: int) -> bool:
+        """If not, the replica is visited again when that may have changed."""
+        if not self._environment.memtable_is_full(BULK):
+            self._crowded = 0
+        elif self._crowded >= CROWDED_KEYS_MAX:
+            self._is_due(replica, now_ms + 1, now_ms)
+            return False
         pending = replica.maintainer.pending(Expire)
         return not pending or (pending < EXPIRES_PENDING_MAX and self._expiring < EXPIRING_MAX)
 

@@ -17,6 +17,7 @@ from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
 from kvstore.replica import timer_queue
+from kvstore.replica.environment import Environment
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, split_at
 from tests.replica.world import SHARD, SimNode, World, simulated
@@ -259,3 +260,18 @@ async def test_steps_that_do_not_commit_hold_few_keys(monkeypatch: pytest.Monkey
         world.network.heal()
         await world.until(lambda: not any(node.replica.countdown.queue for node in world.nodes.values()))
         assert not leader.host.core.upkeep._expiring
+
+
+@simulated
+async def test_a_mass_expiry_waits_for_room_in_the_memory_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.host.upkeep.CROWDED_KEYS_MAX", 300)
+    async with World() as world:
+        leader = await world.leader()
+        first, second = await timed(leader, 1, b"k"), await timed(leader, 2, *[b"%d" % one for one in range(1_000)])
+        with monkeypatch.context() as patch:
+            patch.setattr(Environment, "memtable_is_full", lambda self, lane: self is leader.environment)
+            await assert_expiry(world, first, b"k")
+            await asyncio.sleep(second + 1 - asyncio.get_running_loop().time())
+            assert len(leader.replica.countdown.queue) == 1_000 - 2 * EXPIRE_KEYS_MAX
+        await asyncio.sleep(0.2)
+        assert not leader.replica.countdown.queue
