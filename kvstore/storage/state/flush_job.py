@@ -194,6 +194,7 @@ def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
     """Move the run's remaining records to their own keys. Raises DamagedRecord."""
     more = True
     while more:
+        work.release_pages()
         with work.transaction(paced=True) as txn:
             more = _settle_some(txn, at_once, work.pacer.checkpoint)
 

@@ -21,7 +21,7 @@ from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
-from kvstore.storage.protocol import ShardImage
+from kvstore.storage.protocol import Done, ShardImage, nobody_waits
 from kvstore.storage.state import long_keys
 from kvstore.storage.state.chunks import Pair, stored_ranges
 
@@ -33,9 +33,12 @@ CLEAR_KEYS_PER_COMMIT = 10_000
 class StateWork:
     """Provides paced transactions to jobs on the state thread."""
 
-    def __init__(self, environment: lmdb.Environment, pacer: Pace) -> None:
+    def __init__(self, environment: lmdb.Environment, pacer: Pace, release_pages: Done = nobody_waits) -> None:
         self._env = environment
         self.pacer = pacer
+        self.release_pages = release_pages
+        """Call between a job's transactions. LMDB reuses no page that the loop's reader can see, so the file would
+        grow by every page that the job changes."""
         self.committed_id = 0  # id of the last committed transaction
 
     @contextmanager
@@ -63,6 +66,8 @@ class StateWork:
                 ):
                     remaining.popleft()
                     self.pacer.checkpoint()
+            if remaining:
+                self.release_pages()
 
 
 class StateJob(Protocol):

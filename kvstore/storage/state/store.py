@@ -1,7 +1,7 @@
 """The state store: memtables on top of one LMDB environment, written by one thread.
 
 Invariant: the active table, the frozen table and the loop's read transaction form one consistent view. The transaction
-           is renewed in the same step that drops the frozen table.
+           is renewed during a flush, and at the latest in the step that drops the frozen table.
 Invariant: a flush is atomic across the data, images and sessions of all shards.
 Invariant: an install or destruction persists its marker before changing any key, and removes it in its last
            transaction.
@@ -123,7 +123,8 @@ class EnvStateStore(ABC):
         self._blocks = BlockCollector(has_blocks=self._has_blocks())
         self._pacer = pacer
         self._unfinished = 0  # jobs
-        self._work = StateWork(self._env, pacer)
+        self._closed = False
+        self._work = StateWork(self._env, pacer, self._release_pages)
         self._writer = make_writer(self._commit)
 
     def _end_flush(self) -> None:
@@ -516,6 +517,7 @@ class EnvStateStore(ABC):
     def sizes(self) -> Mapping[str, int]: ...
 
     def close(self) -> None:
+        self._closed = True
         self._pacer.release()
         self._close_readers()
         self._writer.close()
@@ -529,8 +531,7 @@ class EnvStateStore(ABC):
         committed_id: list[int] = []  # set by the thread before it notifies the loop
 
         def finish() -> None:
-            previous, self._txn = self._txn, self._begin()
-            previous.close()
+            self._renew()
             self._unfinished -= 1
             self._visible_txn_id = committed_id[0]
             on_visible()
@@ -538,6 +539,14 @@ class EnvStateStore(ABC):
 
         self._unfinished += 1
         self._writer.submit((job, committed_id), finish)
+
+    def _renew(self) -> None:
+        previous, self._txn = self._txn, self._begin()
+        previous.close()
+
+    def _release_pages(self) -> None:
+        """On the thread, within a job. What it has changed so far is under the frozen table, or is not served."""
+        self._writer.on_loop(lambda: None if self._closed else self._renew())
 
     def _commit(self, batch: Sequence[_Submitted]) -> None:
         for job, committed_id in batch:
@@ -572,7 +581,7 @@ class EnvStateStore(ABC):
         self._close_readers()
         self._env = job.replace(self._env)
         self._txn = self._begin()
-        self._work = StateWork(self._env, self._pacer)
+        self._work = StateWork(self._env, self._pacer, self._release_pages)
         self._work.committed_id = self._txn.txn.id()
         self._visible_txn_id = -1  # ids restart in the copy, so the old one could match by accident
 

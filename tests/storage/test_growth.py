@@ -1,0 +1,54 @@
+"""Deleting needs little more space than the state file already has."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from kvstore.storage.state.store import LmdbStateStore
+from tests.storage.conformance.test_state_store import flush, key, record, scan_all
+
+KEYS = 6_000
+KEPT = [number for number in range(KEYS) if number % 4]
+
+
+@pytest.fixture
+async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LmdbStateStore]:
+    """Every page holds a key that is not KEPT."""
+    monkeypatch.setattr("kvstore.storage.state.flush_job.PART_BYTES", 1)
+    fatal = []
+    store = LmdbStateStore(tmp_path, loop=asyncio.get_running_loop(), on_fatal=fatal.append, settled_at_once=32)
+    for number in range(KEYS):
+        store.put(key(number), record(number, 400))
+    await flush(store)
+    await store.defragment()
+    yield store
+    store.close()
+    assert not fatal
+
+
+async def test_scattered_deletes_reuse_pages_within_one_flush(store: LmdbStateStore) -> None:
+    before = store.sizes()["file_bytes"]
+    for number in range(0, KEYS, 4):
+        store.delete(key(number))
+    await flush(store)
+    assert store.sizes()["file_bytes"] < 1.1 * before
+
+
+async def test_reads_stay_the_same_while_a_flush_settles(store: LmdbStateStore) -> None:
+    expected = {key(number): record(number, 400) for number in KEPT}
+    for number in range(0, KEYS, 4):
+        store.delete(key(number))
+        store.put_blind(key(number + 1), b"new", KEYS)
+        old = expected[key(number + 1)]
+        expected[key(number + 1)] = type(old)(b"new", KEYS, old.create_revision, old.version + 1)
+    flushing, seen = asyncio.ensure_future(flush(store)), set()
+    while not flushing.done():
+        await asyncio.sleep(0)
+        if (transaction := store._txn.txn.id() // 8) not in seen:
+            seen.add(transaction)
+            assert dict(scan_all(store)) == expected
+    assert len(seen) > 3
