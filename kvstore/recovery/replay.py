@@ -78,5 +78,5 @@ class _Undoable:
         record, old, held = self._store.overwrite(key, value, revision)
         return record, old, self._note(key, held)
 
-    def delete(self, key: bytes) -> Held:
-        return self._note(key, self._store.delete(key))
+    def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
+        return self._note(key, self._store.delete(key, moved_bytes))

@@ -393,7 +393,7 @@ class Executor:
 
     def remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
-        self._undo.append((key, self.store.delete(key)))
+        self._undo.append((key, self.store.delete(key, 0 if self.log is None else len(old.value))))
         self._record_lifetime(key, self.revision + 1)
         self._time(key, 0)
         if self.log is not None:
@@ -406,7 +406,7 @@ class Executor:
             for key, old in pairs:
                 self.remove(key, old)
             return
-        self._undo.extend((key, delete(key)) for key, _ in pairs)
+        self._undo.extend((key, delete(key, len(old.value))) for key, old in pairs)
         log.changes += [Change(key[KEYSPACE_PREFIX_BYTES:], revision, None, old) for key, old in pairs]
         log.previous_bytes += sum([len(old.value) for _, old in pairs])
 

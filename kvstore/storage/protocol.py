@@ -263,7 +263,9 @@ class StateStore(Protocol):
     def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
         """Write the key's next version. Return it, the previous one, and the argument for `undo`."""
 
-    def delete(self, key: bytes) -> Held: ...
+    def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
+        """`moved_bytes`: the size of the key's value, if history keeps it. It only affects `frees_pages`."""
+
     def undo(self, key: bytes, held: Held) -> None:
         """Undo the key's last change, which returned `held`. Not allowed after a freeze."""
 
@@ -315,6 +317,13 @@ class StateStore(Protocol):
     @property
     def shares_pages(self) -> bool:
         """Whether further changes would probably share pages with pending ones, so that a later flush saves I/O."""
+
+    @property
+    def frees_pages(self) -> bool:
+        """Whether to flush now, because many deleted values are moving to history.
+
+        A flush cannot reuse the pages that it frees, so the file grows by as much as one flush moves.
+        """
 
     @property
     def has_garbage(self) -> bool:

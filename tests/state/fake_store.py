@@ -61,7 +61,7 @@ class FakeStore:
         record = BlindPut(value, revision, revision, 1).on(old)
         return record, old, self.put(key, record)
 
-    def delete(self, key: bytes) -> Held:
+    def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         del self.keys[bisect_left(self.keys, key)]
         return self.records.pop(key)
 

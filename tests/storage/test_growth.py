@@ -7,8 +7,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from kvstore.base.limits import MIB
+from kvstore.storage.planes import block_key
+from kvstore.storage.protocol import ShardChange
 from kvstore.storage.state.store import LmdbStateStore
+from tests.storage.backends import image
 from tests.storage.conformance.test_state_store import flush, key, record, scan_all
 
 KEYS = 6_000
@@ -52,3 +57,29 @@ async def test_reads_stay_the_same_while_a_flush_settles(store: LmdbStateStore) 
             seen.add(transaction)
             assert dict(scan_all(store)) == expected
     assert len(seen) > 3
+
+
+async def test_values_that_move_to_history_take_the_pages_of_the_flush_before(store: LmdbStateStore) -> None:
+    value = record(1, MIB)
+    for number in range(32):
+        store.put(key(KEYS + number), value)
+    await flush(store)
+    before = store.sizes()["file_bytes"]
+    for number in range(32):
+        store.delete(key(KEYS + number), MIB)
+        store.put(block_key(1, number + 1), value)
+        assert store.frees_pages is (number % 4 == 3)
+        if store.frees_pages:
+            await flush(store, {1: ShardChange(replace(image(1), history=((1, 0, number + 1),)))})
+    assert store.get(block_key(1, 1)) == value
+    assert store.sizes()["file_bytes"] - before < 6 * MIB
+
+
+async def test_no_early_flush_if_it_frees_nothing_or_other_writes_would_pay(store: LmdbStateStore) -> None:
+    store.put(key(KEYS), record(1, 8 * MIB))
+    store.delete(key(KEYS), 8 * MIB)  # never reached the file
+    assert not store.frees_pages
+    store.delete(key(0), 4 * MIB)
+    assert store.frees_pages
+    store.put(key(1), record(1, 20 * MIB))
+    assert not store.frees_pages

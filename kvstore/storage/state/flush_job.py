@@ -76,6 +76,10 @@ class FlushJob:
             self._is_durable = True
         if by_run:
             settle(work, at_once=self.settled_at_once)
+        if self.table.frees_pages:
+            # LMDB keeps the pages of the previous transaction. One more commit lets the next flush have them.
+            with work.transaction(paced=False) as txn:
+                txn.changed = True
 
     def _write(self, work: StateWork, *, by_run: bool) -> None:
         checkpoint = work.pacer.checkpoint

@@ -15,22 +15,26 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
+from kvstore.base.limits import MIB
 from kvstore.storage.planes import HISTORY, HISTORY_END
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled
 
 TAIL_KEYS_MAX = 512
 RUN_KEYS_MAX = 16_384  # bounds the time of one merge
 ENTRY_OVERHEAD_BYTES = 250  # Python objects and dict slot per key; measured, rounded up
+MOVED_BYTES_PER_FLUSH = 4 * MIB
+MOVED_SHARE = 4  # a table with less than this part of deleted values is not flushed early: other writes would pay
 
 
 class MemTable:
-    __slots__ = ("_has_gaps", "_tail", "_tail_sorted", "bytes", "commands", "data", "runs")
+    __slots__ = ("_has_gaps", "_tail", "_tail_sorted", "bytes", "commands", "data", "moved_bytes", "runs")
 
     def __init__(self) -> None:
         self.data: dict[bytes, Held] = {}
         self.runs: list[tuple[bytes, ...]] = []
         self.bytes = 0  # keys, values and overhead
         self.commands = 0  # puts and deletes applied to this table
+        self.moved_bytes = 0  # see `StateStore.delete`
         self._tail: list[bytes] = []
         self._tail_sorted = True
         self._has_gaps = False  # runs may hold duplicates or keys missing from `data`
@@ -120,6 +124,10 @@ class MemTable:
     def scattered_keys(self) -> int:
         """The number of keys that may each dirty a page of their own: all but history blocks."""
         return len(self.data) - self.count(HISTORY, HISTORY_END)
+
+    @property
+    def frees_pages(self) -> bool:
+        return self.moved_bytes >= max(MOVED_BYTES_PER_FLUSH, self.bytes // MOVED_SHARE)
 
     def forget_range(self, start: bytes, end: bytes) -> list[object]:
         """Drop all changes in [start, end), including tombstones, and return the objects for the caller to free.

@@ -252,12 +252,15 @@ class EnvStateStore(ABC):
             record = Record(value, revision, old.create_revision, old.version + 1)
         return record, old, active.put(key, record)
 
-    def delete(self, key: bytes) -> Held:
+    def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         if self._cache.records:
             self._cache.forget(key)
         if self._counts.bounds:
             self._recount(key, exists=False)
-        return self._tables.active.put(key, None)
+        active = self._tables.active
+        if (held := active.put(key, None)) is ABSENT:
+            active.moved_bytes += moved_bytes
+        return held
 
     def undo(self, key: bytes, held: Held) -> None:
         if self._counts.bounds:
@@ -369,6 +372,10 @@ class EnvStateStore(ABC):
     def shares_pages(self) -> bool:
         keys = self._tables.active.scattered_keys
         return keys > self._settled_at_once and PAGE_SHARED_BY * keys > int(self._env.stat()["leaf_pages"])
+
+    @property
+    def frees_pages(self) -> bool:
+        return self._tables.active.frees_pages
 
     @property
     def has_garbage(self) -> bool:
