@@ -69,6 +69,8 @@ class Flusher:
         store = environment.state_store
         if environment.flush_wanted or store.table_bytes > FLUSH_BYTES or store.table_commands > FLUSH_COMMANDS:
             return True
+        if store.frees_pages:
+            return True
         late_ms = now_ms - self._next_ms
         if late_ms < 0:
             return False
