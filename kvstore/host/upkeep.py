@@ -17,6 +17,7 @@ from heapq import heappop, heappush
 from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import MIB
 from kvstore.replica.backlog import BULK
 from kvstore.replica.countdown import DAMAGED_RETRY_MS, LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
@@ -34,6 +35,7 @@ TURN_WORK = 200  # a keyspace's turn ends with the visit that uses this up
 PROPOSAL_COST = 40
 LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
+EXPIRE_BYTES_PER_TICK = 2 * MIB  # a step with more values is its shard's last in a tick, so that flushes keep up
 EXPIRES_PENDING_MAX = 32  # steps per shard
 EXPIRING_MAX = 8_192  # keys in the node's pending steps; beyond that, a shard has one step at a time
 CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; more wait for a flush
@@ -255,6 +257,9 @@ class Upkeep:
         self._crowded += len(due)
         maintainer.stage(state, Expire(state.timers.plane, [(key, serial) for _, key, serial in due]), done)
         self._work_left -= len(due)
+        if self._value_bytes(due) > EXPIRE_BYTES_PER_TICK:
+            self._is_due(replica, now_ms + 1, now_ms)
+            return False
         self._wanted[replica.group] = None  # continue after the other shards
         return len(taken) < EXPIRE_KEYS_MAX and self._may_expire(replica, now_ms)
 
@@ -267,6 +272,11 @@ class Upkeep:
             return False
         pending = replica.maintainer.pending(Expire)
         return not pending or (pending < EXPIRES_PENDING_MAX and self._expiring < EXPIRING_MAX)
+
+    def _value_bytes(self, due: list[Running]) -> int:
+        """An estimate from the first key."""
+        record = self._environment.state_store.get(due[0][1]) if due else None
+        return len(due) * len(record.value) if record else 0
 
     def _note_behind(self, replica: Replica, now_ms: int) -> None:
         """A holder sends its next renewal only when the last one has been answered."""

@@ -11,11 +11,12 @@ from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import Code
 from kvstore.base.ids import META_SHARD
+from kvstore.base.limits import KIB, MIB
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.upkeep import EXPIRE_KEYS_MAX, WORK_PER_MS
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
+from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Put, Restore, SetTtl, TimedPut
 from kvstore.replica import timer_queue
 from kvstore.replica.environment import Environment
 from tests.replica.merges import Mergers
@@ -275,3 +276,22 @@ async def test_a_mass_expiry_waits_for_room_in_the_memory_tables(monkeypatch: py
             assert len(leader.replica.countdown.queue) == 1_000 - 2 * EXPIRE_KEYS_MAX
         await asyncio.sleep(0.2)
         assert not leader.replica.countdown.queue
+
+
+@simulated
+async def test_large_values_expire_a_step_per_tick_and_are_flushed_early() -> None:
+    async with World(flush_interval_ms=1_000) as world:
+        leader, value = await world.leader(), bytes(64 * KIB)
+        learn(leader)
+        for first in range(0, 600, 12):
+            await leader.mutate(*[Put(0, b"%d" % number, value) for number in range(first, first + 12)])
+        await leader.mutate(*[SetTtl(0, b"%d" % number, 2_000) for number in range(600)])
+        moved, write_frozen = [], leader.states.write_frozen
+
+        def noting(*arguments, **options) -> None:
+            moved.append(leader.states._tables.frozen.moved_bytes)
+            write_frozen(*arguments, **options)
+
+        leader.states.write_frozen = noting
+        await world.until(lambda: sum(moved) == 600 * len(value), seconds=20)
+        assert max(moved) <= 8 * MIB  # two steps
