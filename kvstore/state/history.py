@@ -255,6 +255,11 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return _history(floor, list({*self.spans, *right.spans}), self.pins + right.pins, since)
 
 
+def stored_bytes(histories: Iterable[History]) -> int:
+    """The size of their blocks on one node. The halves of a split list the same spans, which count once."""
+    return sum({(span.origin, span.after): span.size for one in histories for span in one.spans}.values())
+
+
 def _keeps(pins: Pins, span: Span) -> bool:
     return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in pins)
 

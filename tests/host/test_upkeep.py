@@ -19,8 +19,9 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Put, Restore, SetTtl, TimedPut
 from kvstore.replica import timer_queue
 from kvstore.replica.environment import Environment
+from kvstore.state.history import stored_bytes
 from tests.replica.merges import Mergers
-from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, split_at
+from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, mutate_shard, split_at
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 
@@ -295,3 +296,24 @@ async def test_large_values_expire_a_step_per_tick_and_are_flushed_early() -> No
         leader.states.write_frozen = noting
         await world.until(lambda: sum(moved) == 600 * len(value), seconds=20)
         assert max(moved) <= 8 * MIB  # two steps
+
+
+@simulated
+async def test_history_that_splits_share_counts_once() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        learn(leader)
+        for key in (b"a", b"m", b"z"):
+            await leader.put(key, bytes(100 * KIB))
+
+        def histories() -> list:
+            return [one.state.history for one in leader.host.core.replicas.values() if one.state.history]
+
+        before = stored_bytes(histories())
+        assert before == leader.replica.state.history.size > 300 * KIB
+        await split_at(leader, b"x", CHILD)
+        await split_at(leader, b"g", CHILD + 1)
+        await world.until(lambda: len(histories()) == 3)
+        assert stored_bytes(histories()) == before == sum(one.size for one in histories()) // 3
+        await mutate_shard(leader, Put(0, b"b", bytes(50 * KIB)), shard=SHARD, version=3)
+        assert 50 * KIB < stored_bytes(histories()) - before < 51 * KIB
