@@ -239,7 +239,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),
     "kvstore_ttl_keys": ("", "Keys with a TTL in local replicas."),
     "kvstore_lease_timers": ("", "Live leases and pending lease cleanups in local replicas."),
-    "kvstore_history_bytes": ("", "History retained by local replicas."),
+    "kvstore_history_bytes": ("", "History retained by local replicas. What several of them share counts once."),
     "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
     "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
     "kvstore_placement_shards": (

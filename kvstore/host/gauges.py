@@ -6,6 +6,7 @@ from kvstore.base.health import Ailment
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
 from kvstore.host.store_time import time_offsets
+from kvstore.state.history import stored_bytes
 from kvstore.state.locks import Locks
 from raft import NO_REPLICA
 
@@ -39,7 +40,7 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     )
 
     def history_bytes() -> dict[str, float]:
-        return {"": sum(one.state.history.size for one in replicas.values() if one.state and one.state.history)}
+        return {"": stored_bytes(one.state.history for one in replicas.values() if one.state and one.state.history)}
 
     def ttl_keys() -> dict[str, float]:
         return {"": sum(len(one.countdown.queue) for one in replicas.values() if one.state)}
