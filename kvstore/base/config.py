@@ -112,6 +112,7 @@ class NodeConfig:
     consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
     scrub_seconds: float = 86_400  # the pause between two passes; 0 = no periodic scrub
     scrub_bytes_per_second: int = 4 * MIB  # so a pass over large files can take longer than the interval
+    defrag_seconds: float = 3_600  # the least pause between automatic defragmentations; 0 = only on a full disk
     slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
     start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining
     dashboard_writes: bool = False  # allow editing keys in the dashboard
@@ -174,6 +175,8 @@ class NodeConfig:
             raise StartRefused("--consistency-check-seconds must be 0 (off) to 31536000")
         if not 0 <= self.scrub_seconds <= 31_536_000:
             raise StartRefused("--scrub-seconds must be 0 (off) to 31536000")
+        if not 0 <= self.defrag_seconds <= 31_536_000:
+            raise StartRefused("--defrag-seconds must be 0 (only on a full disk) to 31536000")
         if not 4_096 <= self.scrub_bytes_per_second <= 2**40:
             raise StartRefused("--scrub-rate must be 4096 to 2^40 bytes per second")
 

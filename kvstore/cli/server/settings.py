@@ -244,6 +244,8 @@ SETTINGS = (
             "Pause between two readings of all files to find damage; 0 = never. [86400]"),
     Setting("scrub-rate", "scrub_bytes_per_second", _number, "BYTES",
             "Most bytes that the scrub reads per second. [4 MiB]"),
+    Setting("defrag-seconds", "defrag_seconds", _seconds, "SECONDS",
+            "Least pause between automatic defragmentations as the disk fills; 0 = only once it is full. [3600]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",
             "Log reads and writes slower than this, with a timing breakdown; 0 = off. [1000]"),
     Setting("log-format", "log_format", _choice(*LOG_FORMATS), "text|json", "Format of the log on stderr. [text]"),
