@@ -133,6 +133,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("consistency_rebuilds", "kvstore_consistency_rebuilds",
      "Local replicas that a check stopped for rebuilding."),
     ("damaged_records", "kvstore_storage_damaged_records", "Times a replica met a damaged or missing record."),
+    ("automatic_defrags", "kvstore_storage_automatic_defrags", "Defragmentations that this node began by itself."),
     ("slow_requests", "kvstore_slow_requests",
      "Frames that exceeded --slow-request-ms on the leader, logged or not."),
     ("stream_operations", "kvstore_stream_operations", "Operations served over client streams."),
@@ -331,7 +332,7 @@ class Metrics:
         self.consistency_checks_incomplete = 0
         self.consistency_mismatches = 0
         self.consistency_rebuilds = 0
-        self.damaged_records = 0
+        self.damaged_records = self.automatic_defrags = 0
         self.slow_requests = 0
         self.stream_operations = 0
         self.stream_bytes_received = 0
