@@ -1,20 +1,27 @@
-"""Returns a node's unused disk space to the file system, on request and whenever the disk is full.
+"""Returns a node's unused disk space to the file system, on request and when the disk is filling or full.
 
-A run flushes recent deletes, shortens the Raft logs, and rewrites both LMDB files (storage/defrag).
+A requested run flushes recent deletes, shortens the Raft logs, and rewrites both LMDB files (storage/defrag). An
+automatic one rewrites the files that are mostly free. While a node copies a file, it stores nothing in it, so a long
+copy ends with the node refusing writes or no longer acknowledging entries.
 
 Invariant: there is one run at a time, and a caller that disconnects does not interrupt it.
+Invariant: nodes that share a shard and reach each other take turns. A node is busy before it asks the others, so of two
+           that ask at once, at least one gives way.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from kvstore.base.errors import DiskFull, KVError, Unavailable
-from kvstore.base.limits import MIB
+from kvstore.base.health import STALLS
+from kvstore.base.limits import DEFRAG_SECONDS_MAX, MIB
 from kvstore.host.driver import HostDriver
-from kvstore.storage.defrag import CopyDamaged, require_space
+from kvstore.storage.defrag import CopyDamaged, copy_bytes, is_wasteful, require_space
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.state.store import LmdbStateStore
@@ -22,21 +29,37 @@ from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
 
-CHECK_SECONDS = 5.0
+CHECK_SECONDS = 5.0  # at most; the pause is random, so that nodes that gave way to each other do not meet again
 RETRY_SECONDS = 300.0  # after an automatic run whose copy failed
+REST_FACTOR = 5  # even on a full disk, the pause after an automatic run is this many times its length
+GAIN_FRACTION_MIN = 0.1  # of the room that a filling disk has left
+COPY_FRACTION_MAX = 0.5  # likewise
 FLUSH_SECONDS_MAX = 10.0
 HAND_OVER_BYTES = 256 * MIB  # copying this much may delay flushes until a leader has to refuse writes
 
+_Store = LmdbLogStore | LmdbStateStore
+
 
 class Defragmenter:
+    ask_peer: Callable[[str], Awaitable[bool]]
+    """`is_busy` of the node at an address. Raises KVError. The admin layer sets it before `run`."""
+
     def __init__(self, host: HostDriver, *, log: LmdbLogStore, state: LmdbStateStore, watch: DiskWatch) -> None:
         self._host = host
-        self._stores: tuple[LmdbLogStore | LmdbStateStore, ...] = (log, state)
+        self._log, self._state = log, state
+        self._stores: tuple[_Store, ...] = (log, state)
         self._watch = watch
         self._quiet = QuietLog(logger)
         self._requested = asyncio.Event()
         self._next_result: asyncio.Future[dict[str, Any] | KVError] = asyncio.Future()
-        self._retry_at = 0.0
+        self._rest_until = 0.0  # the earliest automatic run
+        self._due_at = dict.fromkeys(self._stores, 0.0)  # likewise for each file, unless the disk is full
+        self._busy_until = 0.0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether peers must wait. A copy that hangs does not hold them back for ever."""
+        return self._host.environment.clock.perf() < self._busy_until
 
     async def defragment(self) -> dict[str, Any]:
         """Wait for the next run, which concurrent callers share. Raises DiskFull, Unavailable."""
@@ -52,10 +75,10 @@ class Defragmenter:
         try:
             while True:
                 try:
-                    async with asyncio.timeout(CHECK_SECONDS):
+                    async with asyncio.timeout(CHECK_SECONDS * self._host.environment.rng.uniform(0.5, 1)):
                         await self._requested.wait()
                 except TimeoutError:
-                    await self._relieve_full_disk()
+                    await self._run_if_due()
                     continue
                 self._requested.clear()
                 result, self._next_result = self._next_result, asyncio.Future()
@@ -68,24 +91,89 @@ class Defragmenter:
                 if not pending.done():
                     pending.set_result(Unavailable("the node is stopping"))
 
-    async def _relieve_full_disk(self) -> None:
-        clock = self._host.environment.clock
-        if not self._watch.full or clock.perf() < self._retry_at:
+    async def _run_if_due(self) -> None:
+        clock, full = self._host.environment.clock, self._watch.full
+        if clock.perf() < self._rest_until:
             return
         try:
-            await self._rewrite(only_if_wasteful=True)
+            if stores := self._for_full_disk() if full else self._for_filling_disk():
+                with self._turn():
+                    if await self._peers_allow(full=full):
+                        await self._run_automatically(stores, full=full)
         except KVError as error:
             self._quiet.warn("defrag", f"automatic defragmentation failed: {error}", now=clock.perf())
             if not isinstance(error, DiskFull):
-                self._retry_at = clock.perf() + RETRY_SECONDS
+                self._rest_until = clock.perf() + RETRY_SECONDS
+
+    def _for_full_disk(self) -> list[_Store]:
+        """Raises DiskFull. The logs that this shortens have free pages by one of the next checks."""
+        self._trim_logs()
+        self._log.journaled.store_now()
+        stores = [store for store in self._stores if is_wasteful(store.sizes())]
+        if stores:
+            require_space(self._host.environment.config.data, min(map(_live_bytes, stores)))
+        return stores
+
+    def _for_filling_disk(self) -> list[_Store]:
+        """The copy must not fill the disk, which would refuse writes and drop history."""
+        environment, room = self._host.environment, self._watch.spare_bytes
+        if not (environment.config.defrag_seconds and self._watch.filling) or self._state.is_copying:
+            return []
+        return [
+            store
+            for store in self._stores
+            if environment.clock.perf() >= self._due_at[store]
+            and is_wasteful(sizes := store.sizes())
+            and sizes["reclaimable_bytes"] >= room * GAIN_FRACTION_MIN
+            and copy_bytes(sizes) <= room * COPY_FRACTION_MAX
+        ]
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        self._busy_until = self._host.environment.clock.perf() + DEFRAG_SECONDS_MAX
+        try:
+            yield
+        finally:
+            self._busy_until = 0.0
+
+    async def _peers_allow(self, *, full: bool) -> bool:
+        """A full disk does not wait for peers that are down or stalled: it already refuses writes."""
+        states = [one.state for one in self._host.core.replicas.values() if one.state is not None]
+        nodes = {place.node for state in states for place in state.descriptor.replicas} - {self._host.environment.node}
+        answers = await asyncio.gather(*map(self._ask, sorted(nodes)))
+        return True not in answers and (full or None not in answers)
+
+    async def _ask(self, node: str) -> bool | None:
+        """True if the node is busy, and otherwise None if its shards cannot count on it."""
+        environment = self._host.environment
+        if (place := environment.address_of(node)) is not None:
+            with suppress(KVError):
+                if await self.ask_peer(place.address):
+                    return True
+                vitals = environment.health.peers.get(node)
+                return False if vitals is None or STALLS.isdisjoint(vitals.ailments) else None
+        return None
+
+    async def _run_automatically(self, stores: Sequence[_Store], *, full: bool) -> None:
+        environment = self._host.environment
+        began = environment.clock.perf()
+        logger.info("defragmenting, because the disk is %s", "full" if full else "filling")
+        environment.metrics.automatic_defrags += 1
+        try:
+            await self._rewrite(stores, only_if_wasteful=True)
+        finally:
+            ended = environment.clock.perf()
+            self._rest_until = ended + REST_FACTOR * (ended - began)
+            if not full:  # a run on a full disk may come in the middle of a delete, which then frees more
+                self._due_at |= dict.fromkeys(stores, ended + environment.config.defrag_seconds)
 
     async def _on_request(self) -> dict[str, Any]:
         environment = self._host.environment
         began = environment.clock.perf()
-        await self._flush()
-        if sum(map(_live_bytes, self._stores)) > HAND_OVER_BYTES:
-            await self._host.hand_over()
-        released = await self._rewrite(only_if_wasteful=False)
+        with self._turn():
+            await self._flush()
+            self._trim_logs()
+            released = await self._rewrite(self._stores, only_if_wasteful=False)
         return {
             "node": environment.config.name,
             "released_bytes": released,
@@ -103,12 +191,16 @@ class Defragmenter:
                 return
             await asyncio.sleep(environment.config.tick_ms / 1_000)
 
-    async def _rewrite(self, *, only_if_wasteful: bool) -> int:
+    def _trim_logs(self) -> None:
         require_space(self._host.environment.config.data, 0)  # shortening the logs writes, too
         self._host.flusher.trim_logs()
+
+    async def _rewrite(self, stores: Sequence[_Store], *, only_if_wasteful: bool) -> int:
+        if sum(map(_live_bytes, stores)) > HAND_OVER_BYTES:
+            await self._host.hand_over()
         released = 0
         errors = []
-        for store in sorted(self._stores, key=_live_bytes):  # the smaller copy may make room for the larger one
+        for store in sorted(stores, key=_live_bytes):  # the smaller copy may make room for the larger one
             try:
                 released += await store.defragment(only_if_wasteful=only_if_wasteful)
             except KVError as error:
@@ -123,6 +215,5 @@ class Defragmenter:
         return released
 
 
-def _live_bytes(store: LmdbLogStore | LmdbStateStore) -> int:
-    sizes = store.sizes()
-    return sizes["used_bytes"] - sizes["reclaimable_bytes"]
+def _live_bytes(store: _Store) -> int:
+    return copy_bytes(store.sizes())

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -43,10 +43,7 @@ class CopyDamaged(Unavailable):
 
 
 class DefragJob:
-    """One rewrite of a file.
-
-    `only_if_wasteful`: skip the file unless the space gained is at least WASTE_BYTES_MIN and the size of the copy.
-    """
+    """One rewrite of a file. `only_if_wasteful`: skip it unless `is_wasteful`."""
 
     def __init__(self, file: HeldPath, layout: Layout, *, only_if_wasteful: bool) -> None:
         self._file = file
@@ -62,8 +59,7 @@ class DefragJob:
 
     def run(self, env: lmdb.Environment, switch: Callable[[], None]) -> None:
         """`switch` has the loop call `is_current` and `replace`, and waits for it."""
-        wasted = sizes(env, self._folder)["reclaimable_bytes"]
-        if self._only_if_wasteful and wasted < max(WASTE_BYTES_MIN, live_bytes(env)):
+        if self._only_if_wasteful and not is_wasteful(sizes(env, self._folder)):
             return
         path = self._folder / DATA_FILE
         try:
@@ -133,9 +129,18 @@ class DefragJob:
         return self._released_bytes
 
 
-def require_space(folder: Path, copy_bytes: int) -> None:
+def copy_bytes(file: Mapping[str, int]) -> int:
+    """The size of the copy, from the file's `sizes`."""
+    return file["used_bytes"] - file["reclaimable_bytes"]
+
+
+def is_wasteful(file: Mapping[str, int]) -> bool:
+    return file["reclaimable_bytes"] >= max(WASTE_BYTES_MIN, copy_bytes(file))
+
+
+def require_space(folder: Path, size: int) -> None:
     """Raises DiskFull unless a copy of this size fits."""
     free, _ = disk_space(folder)
-    needed = copy_bytes + HEADROOM_BYTES
+    needed = size + HEADROOM_BYTES
     if free < needed:
         raise DiskFull(f"defragmenting {folder} needs {needed // MIB} MiB of free space, but {free // MIB} MiB is free")

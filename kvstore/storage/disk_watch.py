@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 RESERVE = "reserve"
 _MARGIN_FRACTION = 0.1  # of the bound
+_FILLING_FRACTION = 0.25  # of the disk
 _RESERVE_RETRY_POLLS = 60
 
 
@@ -66,6 +67,8 @@ class DiskWatch:
         self.full = False
         self.free_bytes = 0  # as of the last poll
         self.room_bytes = 0  # how much of that may be used before the disk counts as full
+        self.spare_bytes = 0  # the same for other files than the state file, whose free pages then remain
+        self.filling = False  # the room is small for this disk
 
     def poll(self, reusable_bytes: int = 0) -> bool:
         """Return whether to refuse writes. Raises OSError if the directory is missing."""
@@ -74,6 +77,8 @@ class DiskWatch:
         margin = int(bound * _MARGIN_FRACTION)
         available = self.free_bytes + min(reusable_bytes, bound // 2)
         self.room_bytes = max(0, self.free_bytes - bound)
+        self.spare_bytes = max(0, available - bound)
+        self.filling = self.room_bytes < total * _FILLING_FRACTION
         if available < bound:
             self.full = True
         elif available >= bound + margin:

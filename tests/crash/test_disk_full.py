@@ -148,3 +148,31 @@ async def test_disk_that_is_really_full_ends_the_node_and_loses_nothing(tmp_path
             assert found - unknown == set(keys) - deleted - unknown
             await kv.put(b"after", b"1", timeout=15)
             print(f"{len(deleted)} deletes until the disk was really full")
+
+
+@pytest.mark.slow
+async def test_a_full_node_deletes_its_way_out_and_returns_the_space(tmp_path: Path) -> None:
+    """With the default history, which must not keep the deleted values."""
+    with small_disk(tmp_path, size_bytes=DISK_BYTES) as disk:
+        async with (
+            ProcessCluster(tmp_path, nodes=1, disks={"n1": disk.path}) as cluster,
+            cluster.client(timeout=60) as kv,
+        ):
+            state = cluster["n1"].data / "state" / "data.mdb"
+
+            async def flushed() -> bool:
+                return state.stat().st_size > 200 * MIB
+
+            async def recovered() -> bool:
+                status = await cluster.get("n1", "/v1/status")
+                return status is not None and not status["disk_full"] and disk.free_bytes() > 1_024 * MIB
+
+            for number in range(150):
+                await kv.put(b"key-%03d" % number, bytes(MIB))
+            await until(flushed, seconds=60)
+            disk.fill_up(leave_bytes=800 * MIB)
+            await _tells_full(cluster, "n1", True)
+            assert await kv.delete_range(start=b"key-005", end=b"") == 145
+            await until(recovered, seconds=120)
+            await kv.put(b"after", b"1")
+            assert await kv.get(b"key-004") == bytes(MIB)

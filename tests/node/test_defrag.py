@@ -1,4 +1,4 @@
-"""Deleting keys ends DISK_FULL, and `kvctl defrag` shrinks the files of a serving cluster."""
+"""Deleting keys ends DISK_FULL, and defragmentation shrinks the files of a serving cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import pytest
 
 from kvstore.base.errors import DiskFull, NotFound
 from kvstore.base.limits import GIB, KIB, MIB
+from kvstore.host.defrag import Defragmenter
 from kvstore.storage.disk_watch import DiskWatch
+from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing import LocalCluster
 from tests.cli.conftest import Kvctl, all_know
 
@@ -59,6 +61,123 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
         await cluster.until(partial(full_is, False))
         await client.put("small", "x")
         assert (lmdb_bytes(node.config.data) < min(before, capacity)) is copy_fits
+
+
+class Disks:
+    """Every node's disk has 1 GiB, of which `room` is left before it is full."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.room = GIB // 2
+        self.checks = self.copying = self.copying_max = 0
+        watch = partial(DiskWatch, free_bytes_min=GIB // 4, space=lambda _: (GIB // 4 + self.room, GIB))
+        monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
+        monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.01)
+        monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)
+        monkeypatch.setattr("kvstore.storage.defrag.WASTE_BYTES_MIN", MIB)
+        check, defragment = Defragmenter._run_if_due, LmdbStateStore.defragment
+
+        async def counted(defragmenter: Defragmenter) -> None:
+            await check(defragmenter)
+            self.checks += 1
+
+        async def slow(store: LmdbStateStore, **options: bool) -> int:
+            self.copying += 1
+            self.copying_max = max(self.copying_max, self.copying)
+            await asyncio.sleep(0.2)  # longer than the other nodes' pauses
+            try:
+                return await defragment(store, **options)
+            finally:
+                self.copying -= 1
+
+        monkeypatch.setattr(Defragmenter, "_run_if_due", counted)
+        monkeypatch.setattr(LmdbStateStore, "defragment", slow)
+
+    async def assert_no_run(self, cluster: LocalCluster) -> None:
+        before, checks = runs(cluster), self.checks + 5 * len(cluster.nodes)
+
+        async def checked() -> bool:
+            return self.checks >= checks
+
+        await cluster.until(checked)
+        assert runs(cluster) == before
+
+
+def runs(cluster: LocalCluster) -> list[int]:
+    return [node.metrics.automatic_defrags for node in cluster.nodes.values()]
+
+
+async def state_files(cluster: LocalCluster, *, wasteful: bool) -> None:
+    async def reached() -> bool:
+        stores = [node.host.environment.state_store for node in cluster.nodes.values()]
+        return all((store.sizes()["reclaimable_bytes"] > 7 * MIB) is wasteful for store in stores)
+
+    await cluster.until(reached)
+
+
+async def waste(cluster: LocalCluster) -> None:
+    """Leave about 8 MiB of free pages and 400 KiB of data in each state file."""
+    await asyncio.to_thread(Kvctl(cluster.endpoints[0]), "keyspaces", "set", "default", "--history", "0")
+    await fill(cluster)
+    async with cluster.client() as client:
+        await client.delete_range(prefix="blob/")
+        await client.put("kept", bytes(400 * KIB))
+    await state_files(cluster, wasteful=True)
+
+
+async def test_a_filling_disk_is_defragmented_only_when_that_pays(monkeypatch: pytest.MonkeyPatch) -> None:
+    disks = Disks(monkeypatch)
+    async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
+        await waste(cluster)
+        with monkeypatch.context() as patch:
+            patch.setattr("kvstore.host.defrag.GAIN_FRACTION_MIN", 0)
+            await disks.assert_no_run(cluster)  # the disk is not filling
+        store = cluster.nodes["n1"].host.environment.state_store
+        none = -store.sizes()["reclaimable_bytes"]  # only the free pages keep the disk from being full
+        for disks.room in (200 * MIB, none + 600 * KIB):  # the gain is small; the copy would take most of the room
+            await disks.assert_no_run(cluster)
+        backup = store.open_snapshot(2, b"\0", b"\1")
+        disks.room = none + 4 * MIB
+        await disks.assert_no_run(cluster)
+        backup.close()
+        await state_files(cluster, wasteful=False)
+        disks.room = 32 * MIB
+        assert runs(cluster) == [1] and await client.get("kept") == bytes(400 * KIB)
+        await waste(cluster)
+        await disks.assert_no_run(cluster)  # within the hour
+        assert runs(cluster) == [1]
+
+
+@pytest.mark.parametrize("full", [False, True])
+async def test_nodes_take_turns(monkeypatch: pytest.MonkeyPatch, full: bool) -> None:
+    disks = Disks(monkeypatch)
+    async with LocalCluster(3, flush_interval_ms=50) as cluster:
+        await waste(cluster)
+        disks.room = -200 * MIB if full else 32 * MIB
+        await state_files(cluster, wasteful=False)
+        assert disks.copying_max == 1 and all(runs(cluster))
+
+
+@pytest.mark.parametrize("obstacle", ["a peer is down", "a peer is stalled", "it is turned off"])
+async def test_only_a_full_disk_is_defragmented_if(monkeypatch: pytest.MonkeyPatch, obstacle: str) -> None:
+    disks = Disks(monkeypatch)
+    nodes, seconds = (1, 0) if obstacle == "it is turned off" else (3, 3_600)
+    async with LocalCluster(nodes, flush_interval_ms=50, defrag_seconds=seconds) as cluster:
+        await waste(cluster)
+        if obstacle == "a peer is down":
+            await cluster.stop("n3")
+        elif obstacle == "a peer is stalled":
+            for name in ("n2", "n3"):
+                monkeypatch.setattr(cluster.nodes[name].host.health, "_slow_flush", lambda: "a flush waits")
+
+            async def known() -> bool:
+                peers = [node.host.environment.health.peers.values() for node in cluster.nodes.values()]
+                return all(any(one.ailments for one in vitals) for vitals in peers)
+
+            await cluster.until(known)
+        disks.room = 32 * MIB
+        await disks.assert_no_run(cluster)
+        disks.room = -200 * MIB
+        await state_files(cluster, wasteful=False)
 
 
 async def test_kvctl_defrag() -> None:

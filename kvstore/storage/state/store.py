@@ -437,6 +437,11 @@ class EnvStateStore(ABC):
         tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
         return LayeredView(flushed, tables, self.free, ranges)
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether a snapshot, backup or consistency check is reading the file, or a snapshot is being installed."""
+        return bool(self._snapshots or self._installs)
+
     def may_forget(self, start: bytes, end: bytes) -> bool:
         return self._tables.count_unflushed(start, end) <= self.forgotten_at_once
 
