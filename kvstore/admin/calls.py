@@ -61,6 +61,10 @@ class MemberReport(Struct):
     report: Any
 
 
+class Defragmenting(Struct):
+    busy: bool
+
+
 class EtcdUrls(Struct):
     urls: dict[str, list[str]] = {}
 
@@ -85,6 +89,8 @@ def remove_host(*, name: str, node_id: str | None = None) -> Document: ...
 def records() -> MemberRecords: ...
 @operation(DEFRAG_SECONDS_MAX)
 def defrag(*, name: str) -> Document: ...
+@operation(1.0, effect=False)
+def is_defragmenting() -> Defragmenting: ...
 @operation(5.0, effect=False)
 def member_report(*, name: str, path: str) -> MemberReport: ...
 @operation(5.0, effect=False)

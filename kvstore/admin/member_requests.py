@@ -87,11 +87,24 @@ class DefragAdmin:
         self._peers = peers
         self._members = members
         self.local: Defragmenter | None = None
-        self.handlers = [calls.defrag.handled_by(self._defragment_here)]
+        self.handlers = [
+            calls.defrag.handled_by(self._defragment_here),
+            calls.is_defragmenting.handled_by(self._is_busy),
+        ]
 
     def attach(self, local: Defragmenter) -> None:
         """Only a node whose stores are files has a defragmenter."""
         self.local = local
+        local.ask_peer = self._ask
+
+    async def _ask(self, address: str) -> bool:
+        try:
+            return (await self._peers.admin(address, calls.is_defragmenting())).busy
+        except Invalid:  # a release that does not take turns
+            return False
+
+    async def _is_busy(self) -> calls.Defragmenting:
+        return calls.Defragmenting(self.local is not None and self.local.is_busy)
 
     async def defragment(self, name: str) -> dict[str, Any]:
         """Needs no quorum. Raises KVError."""

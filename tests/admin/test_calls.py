@@ -26,6 +26,7 @@ remove_host {"name":"h"} {"removed":"h","nodes":["n"]}
 remove_host {"name":"h","node_id":"i"} {"removed":"h","nodes":["n"]}
 records {} {"records":"kA=="}
 defrag {"name":"n"} {"name":"n"}
+is_defragmenting {} {"busy":true}
 member_report {"name":"n","path":"/metrics"} {"report":"text"}
 pulse {} {"wall_ms":1}
 census {} {"driver":"n"}
