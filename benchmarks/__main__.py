@@ -19,6 +19,7 @@ from benchmarks.subjects import SUBJECTS, Subject
 
 GRACE_SECONDS = 120  # a subject fails after twice its estimate plus this
 QUICK_SHARE, SMOKE_SECONDS = 0.5, 12
+ON_REQUEST = ("large", "regression")
 
 
 def program(name: str) -> Path:
@@ -36,7 +37,7 @@ def make_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.set_defaults(scale="full")
-    parser.add_argument("subjects", nargs="*", metavar="SUBJECT", help="[default: all except regression]")
+    parser.add_argument("subjects", nargs="*", metavar="SUBJECT", help="[default: all except large and regression]")
     size = parser.add_mutually_exclusive_group()
     size.add_argument("--quick", dest="scale", action="store_const", const="quick", help="one round, less data")
     size.add_argument("--smoke", dest="scale", action="store_const", const="smoke", help="only check the benchmark")
@@ -98,7 +99,7 @@ def run_subject(name: str, options: argparse.Namespace) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = make_parser()
     options = parser.parse_intermixed_args(arguments)
-    default = ["regression"] if options.against else [name for name in SUBJECTS if name != "regression"]
+    default = ["regression"] if options.against else [name for name in SUBJECTS if name not in ON_REQUEST]
     options.subjects = list(dict.fromkeys(options.subjects)) or default
     if reason := refusal(options):
         parser.error(reason)

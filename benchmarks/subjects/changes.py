@@ -99,7 +99,11 @@ def _value(number: int) -> bytes:
 async def _under_load(
     run: Run, table: Table, kv: Client, keys: Iterator[bytes], label: str, work: Awaitable[object]
 ) -> None:
-    """Add a row for `work`. Puts start on schedule, and their latency counts from then, so a stall is fully seen."""
+    table.add(label, *await beside_puts(run, kv, keys, work))
+
+
+async def beside_puts(run: Run, kv: Client, keys: Iterator[bytes], work: Awaitable[object]) -> list[float]:
+    """COLUMNS for `work`. Puts start on schedule, and their latency counts from then, so a stall is fully seen."""
     waits: list[float] = []
     failed, value = 0, _value(0)
 
@@ -117,7 +121,7 @@ async def _under_load(
             group.create_task(put(min(due, time.perf_counter())))
             due += 1 / (20 if run.scale == "smoke" else PUTS_PER_SECOND)
             await asyncio.sleep(max(0, due - time.perf_counter()))
-    table.add(label, duration.result() / 1_000, percentile(waits, 99), max(waits), failed)
+    return [duration.result() / 1_000, percentile(waits, 99), max(waits), failed]
 
 
 async def _membership(run: Run) -> Table:
