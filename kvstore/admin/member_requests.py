@@ -89,7 +89,7 @@ class DefragAdmin:
         self.local: Defragmenter | None = None
         self.handlers = [
             calls.defrag.handled_by(self._defragment_here),
-            calls.is_defragmenting.handled_by(self._is_busy),
+            calls.is_defragmenting.handled_by(self._answer_peer),
         ]
 
     def attach(self, local: Defragmenter) -> None:
@@ -103,8 +103,12 @@ class DefragAdmin:
         except Invalid:  # a release that does not take turns
             return False
 
-    async def _is_busy(self) -> calls.Defragmenting:
-        return calls.Defragmenting(self.local is not None and self.local.is_busy)
+    @property
+    def is_busy(self) -> bool:
+        return self.local is not None and self.local.is_busy
+
+    async def _answer_peer(self) -> calls.Defragmenting:
+        return calls.Defragmenting(self.is_busy)
 
     async def defragment(self, name: str) -> dict[str, Any]:
         """Needs no quorum. Raises KVError."""

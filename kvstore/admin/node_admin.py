@@ -103,6 +103,7 @@ class NodeAdmin:
             gossip=gossip,
             node=self,
             placement_service=lambda: self.placement.placement_service,
+            is_defragmenting=lambda: self.defrag.is_busy,
             started_ms=started_ms,
         )
         self._status = NodeStatus(

@@ -119,6 +119,7 @@ class Observation:
         gossip: Gossip,
         node: NodeAccess,
         placement_service: Callable[[], PlacementService],
+        is_defragmenting: Callable[[], bool],
         started_ms: int,
     ) -> None:
         """`started_ms`: on the boot clock."""
@@ -129,6 +130,7 @@ class Observation:
         self._gossip = gossip
         self._node = node
         self._placement_service = placement_service
+        self._is_defragmenting = is_defragmenting
         self._started_ms = started_ms
         self.health = Health(environment.metrics, environment.clock)
         self.disk = DiskReport(environment, started_ms)
@@ -253,6 +255,7 @@ class Observation:
             "health": environment.health.record.describe(),
             "unheard": self._host.core.unheard_peers()[:PULSES_MAX],
             "stopping": self._host.health.is_stopping,
+            "defragmenting": self._is_defragmenting(),
             "disk": self.disk.summary(),
         }
 

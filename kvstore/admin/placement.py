@@ -395,7 +395,8 @@ class PlacementAdmin:
 def standby_of(pulses: Mapping[str, Mapping[str, Any] | None], down: Collection[str]) -> Standby:
     """What the nodes' own answers say about their votes. `pulses`: see admin/observation."""
     answers = {node: pulse for node, pulse in pulses.items() if pulse is not None and not pulse.get("slow")}
-    failing = [node for node, pulse in answers.items() if pulse.get("stopping") or pulse.get("disk_slow")]
+    reasons = ("stopping", "disk_slow", "defragmenting")
+    failing = [node for node, pulse in answers.items() if any(map(pulse.get, reasons))]
     return Standby(
         absent=frozenset({*down, *failing, *pulses.keys() - answers.keys()}),
         unusable={node: {*pulse.get("failed", ()), *pulse.get("damaged", ())} for node, pulse in answers.items()},

@@ -180,6 +180,18 @@ async def test_only_a_full_disk_is_defragmented_if(monkeypatch: pytest.MonkeyPat
         await state_files(cluster, wasteful=False)
 
 
+async def test_can_stop_does_not_count_on_a_defragmenting_node() -> None:
+    async with LocalCluster(3) as cluster:
+
+        async def can_stop(name: str) -> bool:
+            return (await cluster.nodes["n1"].admin.placement.drain_progress(name))["can_stop"]
+
+        await cluster.until(partial(can_stop, "n2"))
+        with cluster.nodes["n3"].admin.defrag.local._turn():
+            assert not await can_stop("n2")
+            await cluster.until(partial(can_stop, "n3"))
+
+
 async def test_kvctl_defrag() -> None:
     async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
         await cluster.until(lambda: all_know(cluster, 3))
