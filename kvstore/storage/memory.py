@@ -41,6 +41,7 @@ Job = TypeVar("Job")
 SEGMENT_BYTES = 64 * KIB  # small, so that simulations often rotate segments and write to LMDB
 STORE_BYTES = 32 * KIB
 STORE_SECONDS = 0.004
+STALL_SECONDS = 0.1  # between two looks at a stalled file
 SETTLED_AT_ONCE = 2  # small, so that flushes span several transactions and crashes can interrupt them
 
 
@@ -53,6 +54,7 @@ class MemoryDisk:
         self.log_files = MemoryFiles()
         self.state_env = MemoryEnvironment()
         self.failure: BaseException | None = None  # set: the next commit of each store fails with it
+        self.stalled: list[MemoryEnvironment | MemoryFiles] = []  # their commits wait until they are removed
         self.suspect: FileDamaged | None = None  # what the marker of `suspect_marker` would hold
         self._writers: list[MemoryWriter[object]] = []
 
@@ -211,6 +213,9 @@ class MemoryWriter(Generic[Job]):
 
     def _finish(self, seconds: float) -> None:
         if self._dead or self._closed or self.failed:
+            return
+        if self._env in self._disk.stalled:
+            self._loop.call_later(STALL_SECONDS, self._finish, seconds + STALL_SECONDS)
             return
         batch, self._in_flight = self._in_flight, []
         try:
