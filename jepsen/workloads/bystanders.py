@@ -19,13 +19,14 @@ import orjson
 from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, results
 from jepsen.workloads.bulk import PARTS, RATE_LIMIT, Bulk
-from jepsen.workloads.bystanders_check import HARMLESS_FAULTS, SHED, check_bystanders
+from jepsen.workloads.bystanders_check import ETCD, HARMLESS_FAULTS, check_bystanders
 from jepsen.workloads.change_log import COMPACTED
-from jepsen.workloads.lease_check import FAILED, GONE, OK, UNKNOWN, Call
+from jepsen.workloads.holder import ATTEMPT_SECONDS, RENEW_SECONDS, Holder
+from jepsen.workloads.lease_check import GONE, OK
 from jepsen.workloads.observer import Observer
 from jepsen.workloads.recorder import Answer, Op
 from jepsen.workloads.rest import OverRest
-from kvstore.base.errors import Compacted, KVError, LeaseNotFound, Overloaded
+from kvstore.base.errors import Compacted, KVError
 from kvstore.client import Client, Snapshot
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SHARED, LIMITED, ETCD = "bystanders", "bystanders-limited", "bystanders-etcd"
+SHARED, LIMITED = "bystanders", "bystanders-limited"
 PREFIX = "bystanders/"
 TICKED = f"{PREFIX}ticks"
 SHARES = {
@@ -42,67 +43,10 @@ SHARES = {
 }  # fmt: skip
 RUN_MAX = {"flood": 5, "purge": 2}
 """Each of these costs as much CPU as a whole simulated run, and purges would soon fill a shard's history."""
-TTL_SECONDS = 5
-RENEW_SECONDS = 1.0
-ATTEMPT_SECONDS = 2.0  # within half the TTL, so that a holder whose renewal times out is not late
 SNAPSHOT_READS = 8
 PATIENCE_SECONDS = 30.0
 PAUSE_SECONDS = 0.25
 _JSON = {"Content-Type": "application/json"}
-
-
-class Holder:
-    """Renews a lease, and takes a new one when it is lost."""
-
-    def __init__(
-        self,
-        keyspace: str,
-        grant: Callable[[int], Awaitable[int]],
-        renew: Callable[[int], Awaitable[object]],
-        clock: Callable[[], float],
-    ) -> None:
-        self.keyspace = keyspace
-        self.leases: list[list[Call]] = []
-        self.answered = 0.0  # when the last call that found the lease alive or gone was sent
-        self._grant = grant
-        self._renew = renew
-        self._clock = clock
-
-    async def run(self) -> None:
-        while True:
-            sent = self._clock()
-            try:
-                lease = await self._grant(TTL_SECONDS)
-            except KVError:
-                await asyncio.sleep(RENEW_SECONDS)
-                continue
-            self.leases.append(calls := [Call("grant", None, sent, self._clock(), OK)])
-            while calls[-1].outcome != GONE:
-                await asyncio.sleep(calls[-1].sent + RENEW_SECONDS - self._clock())
-                sent, outcome = self._clock(), await self._attempt(lease)
-                calls.append(Call("renew", None, sent, self._clock(), outcome))
-                self.answered = sent if outcome in (OK, GONE) else self.answered
-
-    async def _attempt(self, lease: int) -> str:
-        try:
-            await self._renew(lease)
-        except LeaseNotFound:
-            return GONE
-        except Overloaded:
-            return SHED
-        except KVError as error:
-            return FAILED if error.definite else UNKNOWN
-        return OK
-
-    def report(self, origin: float) -> list[Any]:
-        return [
-            [
-                self.keyspace,
-                TTL_SECONDS,
-                [[one.action, None, one.sent - origin, one.received - origin, one.outcome] for one in calls],
-            ]
-            for calls in self.leases
-        ]
 
 
 class Bystanders(OverRest):

@@ -9,12 +9,15 @@ Times come from the harness's clock, which no fault affects.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from jepsen.checker.history import History
 from jepsen.workloads.base import Complaint, results
 
 OK, GONE, FAILED, UNKNOWN = "ok", "gone", "failed", "unknown"
+SHED = "shed"
+"""The outcome of a renewal that was refused as OVERLOADED."""
 DETACHED = "detached"
 """The value of a key that was overwritten without a lease."""
 ROUNDING_SECONDS = 0.001
@@ -53,6 +56,14 @@ def check_leases(history: History) -> Iterator[Complaint]:
         for key, one in permanent.items():
             if key not in values:
                 yield Complaint(f"{key} was deleted although it had been detached", [one, drain])
+
+
+def unanswered_renewals(ttl: float, calls: Sequence[Call]) -> Sequence[Call]:
+    """If the lease was lost although its holder was never late, return the calls from its last renewal on."""
+    if calls[-1].outcome != GONE:
+        return ()
+    last = calls[max(at for at, call in enumerate(calls) if call.outcome == OK) :]
+    return () if any(later.sent - earlier.sent > ttl / 2 for earlier, later in pairwise(last)) else last
 
 
 def violation(ttl: float, calls: Sequence[Call]) -> str | None:

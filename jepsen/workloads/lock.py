@@ -9,11 +9,13 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from itertools import pairwise
+from typing import Any
 
-from jepsen.checker.history import History
+from jepsen.checker.history import History, Operation
 from jepsen.workloads.base import Complaint, Judgement, NotDone, results
 from jepsen.workloads.counting import check_counter
 from jepsen.workloads.cross_shard import CrossShard
+from jepsen.workloads.lease_check import ROUNDING_SECONDS
 from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import KVError
 from kvstore.client import Client, FenceLost, Transaction
@@ -96,3 +98,15 @@ def _check(history: History, counter: int) -> Iterator[Complaint]:
     for one, *_, outcome in holds:
         if outcome == FENCED_UNAWARE:
             yield Complaint(f"the holder at line {one.line} was {outcome}", [one])
+        if outcome != WRITTEN and _ended_early(one):
+            yield Complaint(f"the holder at line {one.line} was fenced before its TTL had passed", [one])
+
+
+def _ended_early(hold: Operation) -> bool:
+    """Each hold has a lease of its own. Later losses are allowed: the client stops renewing once it reports one."""
+    arguments: Any = hold.input
+    return (
+        hold.call_ns is not None
+        and hold.ret_ns is not None
+        and (hold.ret_ns - hold.call_ns) / 1e9 < arguments[2] - ROUNDING_SECONDS
+    )

@@ -1,9 +1,10 @@
-"""The `bystanders` checker reports each kind of harm, and excuses only what a fault or a late holder explains."""
+"""The `bystanders` checker reports each kind of harm, and excuses only what the manual excuses."""
 
 from __future__ import annotations
 
 import pytest
 
+from jepsen.workloads.bystanders_check import ETCD
 from tests.jepsen.test_workloads import judge
 
 DRAIN_SECONDS = 100
@@ -11,11 +12,11 @@ EVENTS = [["k", 1, 1], ["k", 2, 2]]
 
 
 def check(*, leases=(), watches=(), snapshots=(), fault=None):
+    """`fault` is (name, begin, end, *details), or a list of them."""
     steps = []
-    if fault is not None:
-        name, begin, end = fault
+    for name, begin, end, *details in [fault] if isinstance(fault, tuple) else fault or ():
         steps += [
-            ("nemesis", "invoke", name, None, None, begin * 1_000),
+            ("nemesis", "invoke", name, None, details, begin * 1_000),
             ("nemesis", "info", name, None, None, end * 1_000),
         ]
     steps += [
@@ -48,11 +49,20 @@ UNANSWERED = lease(*["unknown"] * 5, "gone")
         (UNANSWERED, ("split", 50, 55), "no fault was in the way"),
         (UNANSWERED, ("kill-all", 30, 40), "no fault was in the way"),
         (UNANSWERED, ("kill-all", 57, 60), "no fault was in the way"),
-        (UNANSWERED, ("kill-all", 52, 53), None),
-        (UNANSWERED, ("kill-all", 40, 48), None),
+        (UNANSWERED, ("kill-all", 52, 53), "faults nearby: kill-all"),
+        (UNANSWERED, ("pause", 40, 60), "faults nearby: pause"),
+        (UNANSWERED, [("kill", at, at + 1) for at in (50, 52, 54)], "no fault was in the way"),
+        (UNANSWERED, [("kill", at, at + 1) for at in (50, 51, 52, 54)], None),
+        (UNANSWERED, ("flapping", 40, 48), None),
+        (UNANSWERED, ("partition-clients", 51, 54), None),
+        (UNANSWERED, ("partition-clients", 40, 52), "no fault was in the way"),
+        (UNANSWERED, ("partition-halves", 40, 60, "n1>n2", "clients>n2", "clients>n3"), None),
+        (UNANSWERED, ("partition-halves", 40, 60, "n1>n2", "clients>n1"), "no fault was in the way"),
+        ([ETCD, *UNANSWERED[1:]], ("kill", 40, 48), None),
+        ([ETCD, *UNANSWERED[1:]], ("kill", 30, 40), "no fault was in the way"),
         (lease("unknown", "gone", period=3), None, None),
         (lease(*["shed"] * 5, "gone"), ("kill", 40, 60), "refused as overloaded"),
-        (lease("shed", *["unknown"] * 4, "gone"), ("kill", 40, 60), None),
+        (lease("shed", *["unknown"] * 4, "gone"), ("partition-clients", 40, 60), None),
     ],
 )
 def test_leases(held, fault, complaint):

@@ -113,8 +113,9 @@ def test_plain_reads_cannot_see_half_a_commit() -> None:
     expect("txn-append", during(commit, new + old), "realtime")
 
 
-def hold(token: int, count: int, outcome: str = WRITTEN) -> Events:
-    return call("hold", [token, count, outcome], key=0)
+def hold(token: int, count: int, outcome: str = WRITTEN, ttl: float = 0.001) -> Events:
+    (process, *_), done = call("hold", [token, count, outcome], key=0)
+    return [(process, "invoke", "hold", 0, ["put", 0, ttl]), done]
 
 
 @pytest.mark.parametrize(
@@ -127,6 +128,7 @@ def hold(token: int, count: int, outcome: str = WRITTEN) -> Events:
         (hold(5, 0) + hold(5, 1), "wrote after token 5"),
         (hold(5, 0, FENCED) + hold(6, 1), "at most 0"),
         (hold(5, 0, FENCED_UNAWARE), "not reported lost"),
+        (hold(5, 0, FENCED, ttl=1.0), "fenced before its TTL"),
     ],
 )
 def test_lock(events: Events, complaint: str | None) -> None:
