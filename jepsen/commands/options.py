@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any, TypeVar
+
 import click
 
 from jepsen.faults import catalogue
 
 EXIT_CODES = {True: 0, False: 1, None: 2}
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Names(click.ParamType[tuple[str, ...]]):
@@ -37,4 +41,13 @@ def fault_help(injector: catalogue.Injector) -> str:
     groups = catalogue.groups(injector, faults)
     rows = "\n".join(f"  {name:18} {description}" for name, description in faults.items())
     members = "; ".join(f"{group} ({', '.join(groups[group])})" for group in ("partition", "disk"))
-    return f"\b\nFaults:\n{rows}\n\nGroups: all; none; {members}."
+    return f"\b\nFaults:\n{rows}\n\nGroups: all (except {', '.join(catalogue.BY_NAME_ONLY)}); none; {members}."
+
+
+def permanent_option(injector: catalogue.Injector) -> Callable[[F], F]:
+    names = catalogue.permanent(injector)
+    return click.option(
+        "--permanent", type=Names(names, {"all": names, "none": ()}), default="none", show_default=True,
+        help=f"Finally leave some of these faults on a minority, and require the rest to serve: {', '.join(names)}, "
+        "or all.",
+    )  # fmt: skip

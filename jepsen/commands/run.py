@@ -15,7 +15,7 @@ import click
 import orjson
 import uvloop
 
-from jepsen.commands.options import EXIT_CODES, Names, fault_help
+from jepsen.commands.options import EXIT_CODES, Names, fault_help, permanent_option
 from jepsen.real import namespaces, plots
 from jepsen.real.namespaces import NetworkNamespace
 from jepsen.real.nemeses import GROUPS, NEMESES
@@ -37,6 +37,7 @@ EXIT_TERMINATED = 128 + signal.SIGTERM
     "--nemesis", "nemeses", type=Names(tuple(NEMESES), dict(GROUPS)), default="kill,pause,partition",
     show_default=True, help="Faults or groups to inject, listed below.",
 )  # fmt: skip
+@permanent_option("real")
 @click.option(
     "--first", type=Names(tuple(NEMESES), dict(GROUPS)), default="none", metavar="NAME[,NAME]",
     help="Faults to inject before the others.",
@@ -98,6 +99,7 @@ def run(
     net: str,
     read_mode: str,
     secure: bool,
+    permanent: tuple[str, ...],
 ) -> None:
     """Inject faults into a real cluster and check its histories.
 
@@ -107,6 +109,8 @@ def run(
     lacking = namespaces.lacking() if net == "netns" else None
     if lacking is not None:
         raise click.UsageError(f"--net netns is unavailable: {lacking}; use --net proxy")
+    if permanent and nodes < 3:
+        raise click.UsageError("--permanent needs at least three nodes")
     first = (*first, *_left_by(after))
     seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     folder = out or Path("jepsen-runs") / f"{datetime.now():%Y%m%d-%H%M%S}-{seed}"
@@ -126,6 +130,7 @@ def run(
         first=first,
         net=net,
         secure=secure,
+        permanent=permanent,
         flags=["--read-mode", read_mode],
     )
     click.echo(f"seed {seed}, {nodes} nodes, {seconds:.0f} s, report in {folder}")

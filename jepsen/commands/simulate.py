@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -14,7 +15,7 @@ from pathlib import Path
 import click
 import orjson
 
-from jepsen.commands.options import EXIT_CODES, Names, fault_help
+from jepsen.commands.options import EXIT_CODES, Names, fault_help, permanent_option
 from jepsen.processors import pool, processors
 from jepsen.sim import plan, swarm
 from jepsen.sim.faults import FAULTS, GROUPS, SECONDS
@@ -58,6 +59,7 @@ class Seeds(click.ParamType[range]):
     "--nemesis", "nemeses", type=Names(tuple(FAULTS), GROUPS), default="all", show_default=True,
     help="Faults or groups, listed below. Each seed picks a subset.",
 )  # fmt: skip
+@permanent_option("sim")
 @click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
 @click.option(
     "--out",
@@ -80,6 +82,7 @@ def simulate(
     out: Path | None,
     keep: bool,
     shrink_seconds: float,
+    permanent: tuple[str, ...],
 ) -> None:
     """Simulate a cluster on virtual time, once per seed.
 
@@ -93,7 +96,8 @@ def simulate(
         results, shrink_seconds = (run_plan(one) for one in (_read(replay),)), 0.0
     else:
         assert seeds is not None
-        results = _results(seeds, workloads, nemeses, jobs or processors())
+        run = partial(run_seed, workloads=workloads, nemeses=nemeses, permanent=permanent)
+        results = _results(seeds, run, jobs or processors())
     began = last_report = time.monotonic()
     total = Total()
     with closing(results):
@@ -170,17 +174,16 @@ class Total:
         )
 
 
-def plan_of(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Plan:
-    return plan.draw(swarm.draw(seed, workloads, nemeses), SIMULATED, SECONDS)
+def plan_of(seed: int, workloads: Sequence[str], nemeses: Sequence[str], permanent: Sequence[str] = ()) -> Plan:
+    return plan.draw(replace(swarm.draw(seed, workloads, nemeses), permanent=tuple(permanent)), SIMULATED, SECONDS)
 
 
-def run_seed(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Result:
-    return run_plan(plan_of(seed, workloads, nemeses))
+def run_seed(seed: int, workloads: Sequence[str], nemeses: Sequence[str], permanent: Sequence[str] = ()) -> Result:
+    return run_plan(plan_of(seed, workloads, nemeses, permanent))
 
 
-def _results(seeds: range, workloads: tuple[str, ...], nemeses: tuple[str, ...], jobs: int) -> Generator[Result]:
+def _results(seeds: range, run: Callable[[int], Result], jobs: int) -> Generator[Result]:
     """In the order of the seeds."""
-    run = partial(run_seed, workloads=workloads, nemeses=nemeses)
     jobs = min(jobs, len(seeds))
     if jobs == 1:
         yield from map(run, seeds)
@@ -199,9 +202,10 @@ def _report_failure(result: Result) -> None:
     click.echo(f"SEED {result.seed} {verdict}: {swarm.text()}")
     for problem in result.problems:
         click.echo(f"    {problem}")
+    permanent = f"--permanent {','.join(swarm.permanent)} " if swarm.permanent else ""
     click.echo(
         f"    replay: python -m jepsen simulate --seeds {result.seed} --workload {','.join(swarm.of_workloads)} "
-        f"--nemesis {','.join(swarm.of_nemeses) or 'none'} --out DIR"
+        f"--nemesis {','.join(swarm.of_nemeses) or 'none'} {permanent}--out DIR"
     )
 
 
@@ -210,6 +214,8 @@ def _smaller(result: Result, seconds_max: float) -> Result:
         return result
     shrunk = Shrinker(result, run_plan, seconds_max=seconds_max).shrink()
     click.echo(f"    shrunk: {shrunk.text}")
+    if shrunk.result.problems[0] != result.problems[0]:
+        click.echo(f"    {shrunk.result.problems[0]}")
     return shrunk.result
 
 

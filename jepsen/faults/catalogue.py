@@ -18,38 +18,42 @@ class FaultSpec:
     description: str
     group: Literal["partition", "disk"] | None = None
     only: Injector | None = None  # None if both injectors implement it
+    permanent: bool = False  # `--permanent` accepts it: its classes have `inject_on`
 
 
 CATALOGUE = {
-    "kill": FaultSpec("Kill a minority of the nodes, then restart them."),
-    "kill-often": FaultSpec("Kill and restart a minority repeatedly.", only="sim"),
+    "kill": FaultSpec("Kill a minority of the nodes, then restart them.", permanent=True),
+    "kill-often": FaultSpec("Kill and restart a minority repeatedly.", only="sim", permanent=True),
     "kill-all": FaultSpec("Kill all nodes at once, then restart them."),
     "kill-placement": FaultSpec("Kill the meta leader, which runs the placement driver."),
     "kill-voter": FaultSpec("Isolate a leader, then crash its successor's voters.", only="sim"),
-    "pause": FaultSpec("Suspend a minority of the nodes, as SIGSTOP does."),
+    "pause": FaultSpec("Suspend a minority of the nodes, as SIGSTOP does.", permanent=True),
     "restart": FaultSpec("Restart nodes gracefully."),
-    "clock": FaultSpec("Shift a node's wall clock by up to an hour."),
+    "clock": FaultSpec("Shift a node's wall clock by up to an hour.", permanent=True),
     "wipe": FaultSpec("Erase a node's disk.", group="disk"),
     "bit-flip": FaultSpec("Flip a bit in a live page, or bits in simulated records.", group="disk"),
     "bad-page": FaultSpec("Zero, misplace or revert a page, so that records vanish or reappear.", group="disk"),
     "truncate": FaultSpec("Truncate a data file.", group="disk", only="real"),
-    "disk-full": FaultSpec("Fill a disk, then free the space.", group="disk"),
+    "disk-full": FaultSpec("Fill a disk, then free the space.", group="disk", permanent=True),
     "disk-over-full": FaultSpec("Fail a commit with ENOSPC; the node must exit.", group="disk", only="sim"),
-    "slow-fsync": FaultSpec("Delay fsync on one node or all.", group="disk", only="real"),
-    "slow-disk": FaultSpec("Delay disk writes on one node or all.", group="disk", only="sim"),
+    "slow-fsync": FaultSpec("Delay fsync on one node or all.", group="disk", only="real", permanent=True),
+    "slow-disk": FaultSpec("Delay disk writes on one node or all.", group="disk", only="sim", permanent=True),
+    "stall-log": FaultSpec("Hang the syncs of a node's log.", permanent=True),
+    "stall-state": FaultSpec("Hang the syncs of a node's state file, while its log syncs.", permanent=True),
     "failed-fsync": FaultSpec("Fail fsync; the node must exit.", group="disk"),
     "lost-writes": FaultSpec("Cut the power, discarding unsynced writes.", group="disk", only="real"),
-    "partition-one": FaultSpec("Isolate one node.", group="partition"),
+    "partition-one": FaultSpec("Isolate one node.", group="partition", permanent=True),
     "partition-halves": FaultSpec("Separate a minority from the majority.", group="partition"),
     "partition-leader": FaultSpec("Isolate a shard's leader.", group="partition"),
     "partition-ring": FaultSpec("Let each node reach only its neighbours in a ring.", group="partition"),
     "partition-bridge": FaultSpec("Separate two groups that both reach one node.", group="partition"),
-    "partition-one-way": FaultSpec("Drop one node's incoming or outgoing traffic.", group="partition"),
+    "partition-one-way": FaultSpec("Drop one node's incoming or outgoing traffic.", group="partition", permanent=True),
     "partition-clients": FaultSpec("Separate the clients from one or more nodes.", group="partition"),
-    "flapping": FaultSpec("Isolate and reconnect one node repeatedly.", group="partition"),
+    "cut-link": FaultSpec("Cut one link between two nodes, in one direction or both.", permanent=True),
+    "flapping": FaultSpec("Isolate and reconnect one node repeatedly.", group="partition", permanent=True),
     "vanish": FaultSpec("Kill a host without closing connections (--net netns).", only="real"),
-    "slow": FaultSpec("Add latency to links."),
-    "lossy": FaultSpec("Drop a fraction of the packets."),
+    "slow": FaultSpec("Add latency to links.", permanent=True),
+    "lossy": FaultSpec("Drop a fraction of the packets.", permanent=True),
     "transfer": FaultSpec("Transfer a shard's leadership."),
     "split": FaultSpec("Split a shard."),
     "merge": FaultSpec("Merge two adjacent shards."),
@@ -62,6 +66,8 @@ CATALOGUE = {
 }
 UNGROUPED = {("sim", "flapping"), ("sim", "bad-page")}
 """Exceptions to the groups above. Adding a fault to a group would change the runs that existing seeds produce."""
+BY_NAME_ONLY = ("stall-log", "stall-state", "cut-link")
+"""Not even in `all`, for the same reason."""
 
 
 class Named(Protocol):
@@ -91,4 +97,10 @@ def groups(injector: Injector, names: Collection[str]) -> dict[str, tuple[str, .
     def members(group: str) -> tuple[str, ...]:
         return tuple(name for name in names if CATALOGUE[name].group == group and (injector, name) not in UNGROUPED)
 
-    return {"none": (), "partition": members("partition"), "disk": members("disk"), "all": tuple(names)}
+    every = tuple(name for name in names if name not in BY_NAME_ONLY)
+    return {"none": (), "partition": members("partition"), "disk": members("disk"), "all": every}
+
+
+def permanent(injector: Injector) -> tuple[str, ...]:
+    """Return the faults that the injector can leave on a node for good."""
+    return tuple(name for name in descriptions(injector) if CATALOGUE[name].permanent)

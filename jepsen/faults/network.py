@@ -12,6 +12,8 @@ from itertools import permutations, product
 Pair = tuple[str, str]
 """A directed link: (source, target)."""
 LOSS_RATES = (0.02, 0.1, 0.3)
+FLAP_SECONDS = (0.3, 1.2, 3.0, 8.0)
+"""How long a node that flaps permanently stays in each state."""
 
 
 def both_ways(left: Iterable[str], right: Iterable[str]) -> list[Pair]:
@@ -51,6 +53,18 @@ def one_way(nodes: Sequence[str], rng: random.Random) -> list[Pair]:
     first, *rest = nodes
     outgoing = rng.random() < 0.5
     return [(first, other) if outgoing else (other, first) for other in rest]
+
+
+def one_link(nodes: Sequence[str], rng: random.Random) -> list[Pair]:
+    """Cut the link between the first two nodes, in half of the cases in one direction only."""
+    pairs = both_ways(nodes[:1], nodes[1:2])
+    return pairs if rng.random() < 0.5 else rng.sample(pairs, len(pairs) // 2)
+
+
+def starting_with(first: str, nodes: Iterable[str], rng: random.Random) -> list[str]:
+    """Shuffle the nodes so that a shape hits `first`."""
+    rest = [one for one in nodes if one != first]
+    return [first, *rng.sample(rest, len(rest))]
 
 
 def flaps(rng: random.Random) -> list[float]:

@@ -45,6 +45,10 @@ class Machine:
             node.environment |= self._preload.environment(name)
         return None
 
+    def correct_clocks(self) -> None:
+        for name in () if self._preload is None else self._preload.nodes:
+            self.preload.set(name, "clock_offset", 0.0)
+
     def close(self) -> None:
         for disk in self.disks.values():
             disk.close()

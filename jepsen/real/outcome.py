@@ -28,6 +28,7 @@ class Options:
     first: Sequence[str] = ()  # faults to inject before the others
     flags: Sequence[str] = ()  # for kvstore serve
     secure: bool = False  # with a cluster secret, TLS and authentication
+    permanent: Sequence[str] = ()  # the faults to draw from for the progress phase; without any, there is none
 
     def command(self) -> str:
         """Return the command that repeats this run. Responses and timing will differ."""
@@ -35,6 +36,7 @@ class Options:
         words += [f"--nemesis {','.join(self.nemeses) or 'none'}", f"--time {self.seconds:g}", f"--nodes {self.nodes}"]
         words += [f"--seed {self.seed}", f"--clients {self.clients}", f"--rate {self.rate:g}"]
         words += ["--secure"] if self.secure else []
+        words += [f"--permanent {','.join(self.permanent)}"] if self.permanent else []
         first = [f"--first {','.join(self.first)}"] if self.first else []
         return " ".join([*words, f"--faults-at-once {self.faults_at_once}", f"--net {self.net}", *first, *self.flags])
 

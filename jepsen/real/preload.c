@@ -1,4 +1,4 @@
-/* Faults of one process that need no root: its wall clock is wrong, its syncs take longer or fail.
+/* Faults of one process that need no root: its wall clock is wrong, its syncs take longer, hang or fail.
 
    Loaded by LD_PRELOAD. JEPSEN_FAULTS names a file of `struct faults`, which is mapped: whoever writes to it changes what
    the process sees at its next call, and reads there whether a sync has failed. Times are seconds. The monotonic clock is
@@ -7,7 +7,10 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/time.h>
 #include <time.h>
@@ -20,6 +23,8 @@ struct faults {
   volatile double sync_seconds; /* that a sync takes longer */
   volatile double sync_fails;   /* not 0: EIO */
   volatile double sync_failed;  /* not 0: one has, written here */
+  volatile double stall_log;    /* not 0: syncs of the files in log/ hang */
+  volatile double stall_state;  /* likewise for state/ */
 };
 
 static struct faults none;
@@ -90,6 +95,21 @@ static int trouble(void) {
   return -1;
 }
 
-int fsync(int fd) { return trouble() ? -1 : real_fsync(fd); }
-int fdatasync(int fd) { return trouble() ? -1 : real_fdatasync(fd); }
+static int is_in(int fd, const char *folder) {
+  char link[32], path[PATH_MAX] = {0};
+  snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+  char *name = readlink(link, path, sizeof path - 1) < 0 ? NULL : strrchr(path, '/');
+  if (!name) return 0;
+  *name = 0;
+  name = strrchr(path, '/');
+  return name && !strcmp(name + 1, folder);
+}
+
+static int trouble_with(int fd) {
+  while ((faults->stall_log != 0 && is_in(fd, "log")) || (faults->stall_state != 0 && is_in(fd, "state"))) usleep(20000);
+  return trouble();
+}
+
+int fsync(int fd) { return trouble_with(fd) ? -1 : real_fsync(fd); }
+int fdatasync(int fd) { return trouble_with(fd) ? -1 : real_fdatasync(fd); }
 int msync(void *at, size_t bytes, int flags) { return trouble() ? -1 : real_msync(at, bytes, flags); }

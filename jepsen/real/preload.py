@@ -1,4 +1,4 @@
-"""An LD_PRELOAD library that skews a running node's wall clock and delays or fails its fsync calls.
+"""An LD_PRELOAD library that skews a running node's wall clock and delays, hangs or fails its fsync calls.
 
 preload.c is compiled for each run and needs no root. It is controlled through one memory-mapped file per node.
 libfaketime is too slow here: with an adjustable clock it reads a file on every clock call.
@@ -13,7 +13,16 @@ import subprocess
 from importlib import resources
 from pathlib import Path
 
-FIELDS = ("clock_offset", "clock_drift", "drift_from", "sync_seconds", "sync_fails", "sync_failed")
+FIELDS = (
+    "clock_offset",
+    "clock_drift",
+    "drift_from",
+    "sync_seconds",
+    "sync_fails",
+    "sync_failed",
+    "stall_log",
+    "stall_state",
+)
 """Of `struct faults`: doubles, in this order."""
 COMPILER = "cc"
 BUILD_SECONDS_MAX = 60

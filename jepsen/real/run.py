@@ -1,7 +1,8 @@
 """Runs workloads and faults against a real cluster.
 
-The phases are setup, fault injection, healing, recovery, final reads, one write per shard, and checking. Each workload
-has its own clients and history. Faults are recorded in every history.
+The phases are setup, fault injection, healing, recovery, final reads, one write per shard, the demand for progress
+under permanent faults, and checking. Each workload has its own clients and history. Faults are recorded in every
+history.
 
 Invariant: a run passes only if all histories are valid, the cluster recovers, no node exits unexpectedly and each shard
     accepts a write. Every workload must also have changed data during the fault phase, so that an idle run cannot pass.
@@ -21,7 +22,8 @@ from typing import Any
 
 from jepsen.checker import formats
 from jepsen.checker.cover import bound
-from jepsen.faults.scheduler import FaultScheduler
+from jepsen.faults import permanent
+from jepsen.faults.scheduler import FaultScheduler, FaultStats
 from jepsen.real import outages, run_report
 from jepsen.real.cluster import Cluster, ClusterError
 from jepsen.real.machine import Machine
@@ -34,6 +36,7 @@ from jepsen.real.router import Router
 from jepsen.real.switch import Switch
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.base import Workload, etcd_keyspaces, keyspace_settings
+from jepsen.workloads.progress import Progress
 from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
 from jepsen.workloads.sync import RegisterSync
@@ -73,7 +76,9 @@ class Run:
         self._machine = Machine(self._cluster)
         self._attack = Attack(self._cluster, self._machine, random.Random(f"{options.seed} attack"))
         self._settings = keyspace_settings(self._workloads.values())
-        self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
+        self._demand = Progress(random.Random(f"{options.seed} progress"))
+        self._judged = self._workloads | ({Progress.name: self._demand} if options.permanent else {})
+        self._recorders = {name: self._recorder(name, one) for name, one in self._judged.items()}
         self._stopped = asyncio.Event()
         self._at_work: list[Nemesis] = []
         self._outcome = Outcome(None, {})
@@ -92,9 +97,12 @@ class Run:
     async def run(self) -> Outcome:
         """Run to completion. Failures of the store are returned, not raised."""
         try:
-            nemeses = await asyncio.to_thread(self._nemeses)
+            nemeses = await asyncio.to_thread(self._nemeses, self._options.nemeses)
+            lasting = await asyncio.to_thread(self._nemeses, self._options.permanent)
             async with self._cluster:
                 await self._attacked(nemeses)
+                if self._options.permanent:
+                    await self._demand_progress([one.name for one in lasting])
         except ClusterError as error:
             self._outcome.problems.append(str(error))
         except ExceptionGroup as group:
@@ -111,10 +119,10 @@ class Run:
             self._clean()
         return self._outcome
 
-    def _nemeses(self) -> list[Nemesis]:
+    def _nemeses(self, names: Sequence[str]) -> list[Nemesis]:
         """Prepare the faults that this machine supports."""
         chosen = []
-        for name in self._options.nemeses:
+        for name in names:
             nemesis = NEMESES[name](self._attack.of(random.Random(f"{self._options.seed} {name}")))
             if not self._is_skipped(nemesis, nemesis.lacking() or nemesis.prepare()):
                 chosen.append(nemesis)
@@ -153,7 +161,7 @@ class Run:
                 self._stopped.set()
                 await self._wait_healed(slots)
                 progress.cancel()
-            idle = [name for name, recorder in self._recorders.items() if not recorder.changes()]
+            idle = [name for name in self._workloads if not self._recorders[name].changes()]
             self._outcome.problems += [f"{name} completed no write during the fault phase" for name in idle]
             await self._recover()
             for name, workload in self._workloads.items():
@@ -236,9 +244,11 @@ class Run:
             self._tell(nemesis.name, begin=False)
         return what is not None
 
-    def _tell(self, name: str, *, begin: bool, value: object = None, seconds_ago: float = 0.0) -> None:
+    def _tell(
+        self, name: str, *, begin: bool, value: object = None, seconds_ago: float = 0.0, process: str = "nemesis"
+    ) -> None:
         for recorder in self._recorders.values():
-            recorder.fault("nemesis", name, begin=begin, value=value, ago_ns=int(seconds_ago * 1e9))
+            recorder.fault(process, name, begin=begin, value=value, ago_ns=int(seconds_ago * 1e9))
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, waking early if the fault phase ends."""
@@ -290,6 +300,34 @@ class Run:
                 except KVError as error:
                     raise ClusterError(f"shard {row['id']} accepts no writes after recovery: {error}") from None
 
+    async def _demand_progress(self, names: Sequence[str]) -> None:
+        """Leave some of these faults on a minority for as long as `Progress` probes the cluster, then heal them."""
+        cluster, seed, active = self._cluster, self._options.seed, list[tuple[Nemesis, str, float]]()
+        faults = permanent.draw(random.Random(f"{seed} permanent"), names)
+
+        async def inject(position: int, name: str) -> object:
+            process = f"permanent {position}"
+            rng = random.Random(f"{seed} {process}")
+            nemesis = NEMESES[faults[position].fault](self._attack.of(rng))
+            what = await nemesis.inject_on(name) if name in cluster.running else None
+            if what is not None:
+                active.append((nemesis, process, time.monotonic()))
+                self._outcome.strikes.setdefault(nemesis.name, FaultStats()).struck += 1
+                self._tell(nemesis.name, begin=True, value=what, process=process)
+                self._say(f"permanent fault on {name}: {nemesis.name} {what}")
+            return what
+
+        self._machine.correct_clocks()  # healthy nodes have the right time
+        self._demand.connect, self._demand.clock = partial(cluster.client, timeout=CALL_SECONDS_MAX), time.monotonic
+        await self._demand.demand(self._recorders[Progress.name], cluster.names, faults, cluster.ask, inject)
+        for nemesis, process, began in reversed(active):
+            await nemesis.heal()
+            self._outcome.strikes[nemesis.name].seconds += time.monotonic() - began
+            self._tell(nemesis.name, begin=False, process=process)
+        if not active:
+            raise ClusterError("no permanent fault could be injected")
+        await self._recover()
+
     # -- telling and judging ---------------------------------------------------------------------------------------
 
     async def _progress(self) -> None:
@@ -319,9 +357,9 @@ class Run:
         outcome = self._outcome
         outcome.operations = sum(sum(recorder.counts.values()) for recorder in self._recorders.values())
         outcome.errors = self._cluster.errors()
-        histories = {name: formats.read(self.history_of(name), "jsonl") for name in self._workloads}
-        outcome.outages = outages.find(histories.values())
-        for name, workload in self._workloads.items():
+        histories = {name: formats.read(self.history_of(name), "jsonl") for name in self._judged}
+        outcome.outages = outages.find(histories[name] for name in self._workloads)
+        for name, workload in self._judged.items():
             counts = self._recorders[name].counts
             outcome.counts[name] = {f"{f} {kind}": count for (f, kind), count in sorted(counts.items())}
             outcome.judgements[name] = workload.judge(histories[name])

@@ -16,6 +16,7 @@ from typing import Any
 
 import orjson
 
+from jepsen.faults import permanent
 from jepsen.sim import swarm
 from jepsen.sim.swarm import Swarm
 from jepsen.workloads.base import Workload
@@ -27,6 +28,8 @@ RATE_SPREAD = 2.0
 TIME_DIGITS = 4
 LAST = -1
 """The client number of the final reads."""
+PERMANENT = -1
+"""The slot of the progress phase's faults, whose `at` and `share` are those of `permanent.Permanent`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +133,7 @@ class Plan:
 
     def until(self, seconds: float) -> Plan:
         return self.keeping(
-            strikes=[one for one in self.strikes if one.at < seconds],
+            strikes=[one for one in self.strikes if one.at < seconds or one.slot == PERMANENT],
             steps=[one for one in self.steps if one.at < seconds],
             seconds=seconds,
         )
@@ -192,6 +195,8 @@ def draw(
     if options.reshards:
         resharding = dataclasses.replace(options, nemeses=swarm.RESHARDING, pause_seconds=(0.0, 0.8))
         strikes += _slot(resharding, options.faults_at_once, seconds_of)
+    lasting = permanent.draw(random.Random(f"{options.seed} permanent"), options.permanent)
+    strikes += [Injection(0, PERMANENT, *one) for one in lasting]
     steps: list[Step] = []
     finals: list[Step] = []
     for name in options.workloads:

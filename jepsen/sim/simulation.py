@@ -2,7 +2,7 @@
 
 Invariant: a run passes only with valid histories and no unexpected exit, unhandled exception or invariant violation.
     The healed cluster must also complete the final operations within PROGRESS_SECONDS_MAX, accept a write in each
-    shard, converge, and stop without leaking a task.
+    shard, converge, and stop without leaking a task. A plan with permanent faults also demands progress under them.
 """
 
 from __future__ import annotations
@@ -18,24 +18,30 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 from unittest import mock
 
+import orjson
 from aiohttp import web_app
 
 from jepsen.checker.formats import jsonl
 from jepsen.checker.history import History, pair
+from jepsen.faults.permanent import Permanent
 from jepsen.sim.buffers import small_buffers
 from jepsen.sim.cluster import SimCluster, SimulationError, until
+from jepsen.sim.convergence import WHOLE_SECONDS_MAX, missing
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
 from jepsen.sim.faults.administration import split_into
+from jepsen.sim.http import KeepAliveClient
 from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.leftovers import leftover
 from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
-from jepsen.sim.plan import LAST, Injection, Plan, Step
+from jepsen.sim.plan import LAST, PERMANENT, Injection, Plan, Step
 from jepsen.sim.ranges import Broken
 from jepsen.sim.workloads import SIMULATED, lend
 from jepsen.workloads.base import Workload, etcd_keyspaces, keyspace_settings
+from jepsen.workloads.progress import Progress
 from jepsen.workloads.recorder import Recorder
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
@@ -114,9 +120,11 @@ class Simulation:
         self._workloads: dict[str, Workload] = {
             name: SIMULATED[name](plan.rng(f"workload {name}")) for name in swarm.workloads
         }
-        self._files = {name: io.BytesIO() for name in swarm.workloads}
+        self._progress = Progress(plan.rng("progress"))
+        self._judged = self._workloads | ({Progress.name: self._progress} if swarm.permanent else {})
+        self._files = {name: io.BytesIO() for name in self._judged}
         self._settings = keyspace_settings(self._workloads.values())
-        self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
+        self._recorders = {name: self._recorder(name, one) for name, one in self._judged.items()}
         self._problems: list[tuple[str, str]] = []  # kind, text
         self._stop = asyncio.Event()
         self._began = 0.0  # loop time at the start of the fault phase
@@ -179,6 +187,8 @@ class Simulation:
             await self._run_workloads(cluster, invariants, exits)
         await until(partial(leftover, cluster), seconds=PROGRESS_SECONDS_MAX)
         await self._write_to_each_shard(cluster)
+        if self._swarm.permanent:
+            await self._demand_progress(cluster)
         invariants.check()
         await at_the_end(cluster, invariants)
         cluster.check()
@@ -213,7 +223,8 @@ class Simulation:
         attack = Attack(cluster)
         slots: dict[int, list[Injection]] = {}
         for injection in self._plan.strikes:
-            slots.setdefault(injection.slot, []).append(injection)
+            if injection.slot != PERMANENT:
+                slots.setdefault(injection.slot, []).append(injection)
         clients: dict[tuple[str, int], list[Step]] = {}
         for step in self._plan.steps:
             clients.setdefault((step.workload, step.client), []).append(step)
@@ -281,16 +292,18 @@ class Simulation:
         what = await fault.inject()
         if what is not None:
             self._faults[fault.name] = self._faults.get(fault.name, 0) + fault.took_effect
-            self._tell(fault.name, begin=True, value=what, seconds_ago=self._loop.time() - began)
+            self._tell(injection, begin=True, value=what, seconds_ago=self._loop.time() - began)
             low, high = fault.seconds
             await self._pause(low + (high - low) * injection.share)
         await fault.heal()
         if what is not None:
-            self._tell(fault.name, begin=False)
+            self._tell(injection, begin=False)
 
-    def _tell(self, name: str, *, begin: bool, value: object = None, seconds_ago: float = 0.0) -> None:
+    def _tell(self, injection: Injection, *, begin: bool, value: object = None, seconds_ago: float = 0.0) -> None:
+        """Faults of one kind may overlap, so each is a process of its own: that pairs its end with its beginning."""
+        process = f"nemesis {injection.number}"
         for recorder in self._recorders.values():
-            recorder.fault("nemesis", name, begin=begin, value=value, ago_ns=round(seconds_ago * 1e9))
+            recorder.fault(process, injection.fault, begin=begin, value=value, ago_ns=round(seconds_ago * 1e9))
 
     async def _until(self, at: float) -> None:
         """Wait until this many seconds into the fault phase."""
@@ -334,16 +347,52 @@ class Simulation:
                             f"the shard of {keyspace} starting at {start!r} accepts no writes after recovery: {error}"
                         ) from None
 
+    async def _demand_progress(self, cluster: SimCluster) -> None:
+        """Leave the permanent faults on a minority for as long as `Progress` probes the cluster, then heal them."""
+        injections = [one for one in self._plan.strikes if one.slot == PERMANENT]
+        attack, http, active = Attack(cluster), KeepAliveClient(cluster.network), list[tuple[Fault, Injection]]()
+
+        async def ask(name: str, path: str, *, method: str, body: object, seconds: float) -> tuple[int, Any]:
+            address, data = cluster.machines[name].address, b"" if body is None else orjson.dumps(body)
+            try:
+                status, _, answer = await http.exchange(address, method, path, data, headers={}, seconds=seconds)
+            except (ConnectionError, TimeoutError):
+                return 0, None
+            return status, orjson.loads(answer)
+
+        async def inject(position: int, name: str) -> object:
+            injection = injections[position]
+            fault = FAULTS[injection.fault](attack, self._plan.rng(f"strike {injection.number}"))
+            what = await fault.inject_on(name) if cluster.machines[name].running else None
+            if what is not None:
+                active.append((fault, injection))
+                self._faults[fault.name] = self._faults.get(fault.name, 0) + 1
+                self._tell(injection, begin=True, value=what)
+            return what
+
+        for machine in cluster.machines.values():
+            machine.clock.offset_ms = 0  # healthy nodes have the right time
+        await until(partial(missing, cluster, {}), seconds=WHOLE_SECONDS_MAX)
+        progress = self._progress
+        progress.connect = partial(cluster.client, self._plan.rng("connect progress"), timeout=CALL_SECONDS_MAX)
+        progress.clock = self._loop.time
+        faults = [Permanent(one.fault, one.at, one.share) for one in injections]
+        await progress.demand(self._recorders[progress.name], cluster.names, faults, ask, inject)
+        for fault, injection in reversed(active):
+            await fault.heal()
+            self._tell(injection, begin=False)
+        await cluster.wait_started()
+
     def _judge(self, histories: dict[str, bytes]) -> list[str]:
         """Check the histories, record violations, and return the checks that were inconclusive."""
         unknown = []
-        for name, workload in self._workloads.items():
+        for name, workload in self._judged.items():
             judgement = workload.judge(_history(histories[name]))
             lines = [f"{name}: {line}" for line in judgement.lines or ["the history is not valid"]]
             if judgement.valid is None:
                 unknown += lines
             elif not judgement.valid:
-                self._problems += [("history", line) for line in lines]
+                self._problems += [(name if workload is self._progress else "history", line) for line in lines]
         return unknown
 
 

@@ -45,6 +45,7 @@ class Swarm:
     small_buffers: bool = False  # see buffers.py
     eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still at work
     reshards: bool = False  # RESHARDING faults run throughout, in a slot of their own
+    permanent: tuple[str, ...] = ()  # the faults to draw from for the progress phase; without any, there is none
 
     def text(self) -> str:
         """A one-line summary."""

@@ -42,6 +42,14 @@ def test_groups_keep_their_released_members_and_order() -> None:
     assert " ".join(nemeses.GROUPS["disk"]) == real
 
 
+@pytest.mark.parametrize(
+    ("injector", "classes", "base"), [("real", nemeses.NEMESES, nemeses.Nemesis), ("sim", faults.FAULTS, faults.Fault)]
+)
+def test_permanent_faults_can_be_aimed_and_new_ones_stay_out_of_all(injector, classes, base) -> None:
+    assert [name for name in catalogue.permanent(injector) if classes[name].inject_on is base.inject_on] == []
+    assert set(classes) - set(catalogue.groups(injector, classes)["all"]) == {"stall-log", "stall-state", "cut-link"}
+
+
 def test_partition_shapes() -> None:
     nodes = "abcde"
 
@@ -54,4 +62,6 @@ def test_partition_shapes() -> None:
     assert reachable(network.bridge(nodes)) == "abcde abc abc ade ade"
     one_way = {reachable(network.one_way(nodes, random.Random(seed))) for seed in range(10)}
     assert one_way == {"a abcde abcde abcde abcde", "abcde bcde bcde bcde bcde"}
+    links = {"".join(sorted(map("".join, network.one_link(nodes, random.Random(seed))))) for seed in range(20)}
+    assert links == {"ab", "ba", "abba"}
     assert network.ring("abc") == [("a", "b"), ("b", "a")]

@@ -257,7 +257,7 @@ def test_who_takes_nodes_says_so(tmp_path: Path) -> None:
     taking = {name for name, kind in NEMESES.items() if kind.takes_nodes}
     assert taking == {
         "kill", "kill-all", "kill-placement", "pause", "restart", "wipe", "bit-flip", "truncate", "disk-full",
-        "bad-page", "failed-fsync", "lost-writes", "vanish", "lose-node",
+        "bad-page", "failed-fsync", "lost-writes", "vanish", "lose-node", "stall-log", "stall-state",
     }  # fmt: skip
     assert {name for name, kind in NEMESES.items() if kind.alone} == {"kill-all", "kill-placement", "restart"}
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -80,6 +81,21 @@ def test_the_wall_clock_runs_fast(tmp_path: Path, library: Preload) -> None:
         library.set("n1", "clock_drift", 0.5)
         before = time.time()
         assert one.ask()[0] >= before + 50.0 - 1e-3
+
+
+@pytest.mark.parametrize(("stalled", "other"), [("log", "state"), ("state", "log")])
+def test_only_the_syncs_of_one_folder_hang(tmp_path: Path, library: Preload, stalled: str, other: str) -> None:
+    (inner := tmp_path / stalled / other).mkdir(parents=True)
+    with child(inner.parent, library) as one, child(inner, library) as spared, ThreadPoolExecutor() as threads:
+        one.ask()
+        library.set("n1", f"stall_{stalled}", 1.0)
+        try:
+            hanging = threads.submit(one.ask)
+            assert threads.submit(spared.ask).result(timeout=30)[3] == 0
+            assert not wait([hanging], timeout=0.3).done
+        finally:
+            library.set("n1", f"stall_{stalled}", 0.0)
+        assert hanging.result()[3] == 0
 
 
 def test_syncs_are_slow_and_fail(tmp_path: Path, library: Preload) -> None:

@@ -99,6 +99,21 @@ def test_real_packets_are_cut_and_lost_while_shards_split_and_merge(tmp_path: Pa
     assert verdict["workloads"]["register-rest"]["operations"]["cas fail"] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(150)
+def test_a_majority_serves_beside_a_node_that_stays_down(tmp_path: Path) -> None:
+    done = run(
+        "--nemesis", "none", "--time", "2", "--permanent", "kill,pause,partition-one", "--seed", "2", "--secure",
+        "--out", str(tmp_path / "out"),
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
+    assert "--permanent kill,pause,partition-one" in verdict["command"]
+    assert max(one["seconds"] for one in verdict["strikes"].values()) >= 40
+    assert verdict["workloads"]["progress"]["served"] >= 3
+    assert (tmp_path / "out" / "progress.html").exists()
+
+
 def test_a_folder_with_an_old_run_is_not_used_again(tmp_path: Path) -> None:
     (tmp_path / "register.jsonl").write_text("old")
     done = run("--time", "1", "--out", str(tmp_path))

@@ -130,6 +130,14 @@ def test_whatever_changes_a_cluster_is_done_to_it_under_load() -> None:
     assert {name for name, count in struck.items() if count} == set(CHANGES), struck
 
 
+def test_overlapping_faults_of_one_kind_each_end_in_the_history() -> None:
+    """One that never ends would excuse whatever follows it."""
+    result = run_briefly(1, ("register",), ("partition-clients",), rate=5.0)
+    first, second, *_ = faults = simulation._history(result.histories["register"]).annotations
+    assert second.begin < first.end
+    assert all(one.value and one.end_ns for one in faults)
+
+
 def test_a_snapshot_whose_sender_has_died_takes_no_place_from_others() -> None:
     """A node with three such ones got no other snapshot any more."""
     run = BUGS["half-a-snapshot"].attempt(30, broken=False)

@@ -18,6 +18,7 @@ from jepsen.real.nemeses.administration import (
 )
 from jepsen.real.nemeses.base import Nemesis
 from jepsen.real.nemeses.network import (
+    CutLink,
     Flapping,
     Lossy,
     PartitionBridge,
@@ -31,7 +32,18 @@ from jepsen.real.nemeses.network import (
     Vanish,
 )
 from jepsen.real.nemeses.processes import Clock, Kill, KillAll, Pause, Restart
-from jepsen.real.nemeses.storage import BadPage, BitFlip, DiskFull, FailedFsync, LostWrites, SlowFsync, Truncate, Wipe
+from jepsen.real.nemeses.storage import (
+    BadPage,
+    BitFlip,
+    DiskFull,
+    FailedFsync,
+    LostWrites,
+    SlowFsync,
+    StallLog,
+    StallState,
+    Truncate,
+    Wipe,
+)
 
 NEMESES: dict[str, type[Nemesis]] = catalogue.register(
     "real",
@@ -50,6 +62,8 @@ NEMESES: dict[str, type[Nemesis]] = catalogue.register(
         SlowFsync,
         FailedFsync,
         LostWrites,
+        StallLog,
+        StallState,
         PartitionOne,
         PartitionHalves,
         PartitionLeader,
@@ -57,6 +71,7 @@ NEMESES: dict[str, type[Nemesis]] = catalogue.register(
         PartitionBridge,
         PartitionOneWay,
         PartitionClients,
+        CutLink,
         Flapping,
         Vanish,
         Slow,

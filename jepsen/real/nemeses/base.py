@@ -157,6 +157,10 @@ class Nemesis:
         """Start the fault and return its details for the history, or None if it could not be injected."""
         raise NotImplementedError
 
+    async def inject_on(self, name: str) -> object:
+        """As `inject`, but on this running node alone, and without end until `heal`. For permanent faults."""
+        raise NotImplementedError
+
     async def heal(self) -> None:
         """End the fault."""
 

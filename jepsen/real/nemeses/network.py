@@ -5,9 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from jepsen.faults.network import LOSS_RATES, Pair, both_ways, bridge, flaps, halves, isolate, one_way, ring
+from jepsen.faults.network import (
+    FLAP_SECONDS,
+    LOSS_RATES,
+    Pair,
+    both_ways,
+    bridge,
+    flaps,
+    halves,
+    isolate,
+    one_link,
+    one_way,
+    ring,
+    starting_with,
+)
 from jepsen.real.links import CLIENT, Link
 from jepsen.real.nemeses.base import Attack, Nemesis
+
+DELAYS_SECONDS = (0.01, 0.05, 0.2)
 
 
 class Cut(Nemesis):
@@ -18,6 +33,7 @@ class Cut(Nemesis):
     def __init__(self, attack: Attack) -> None:
         super().__init__(attack)
         self._cut: list[Pair] = []
+        self._first: str | None = None  # the node that `shuffled` puts first
 
     async def choose(self) -> Iterable[Pair]:
         raise NotImplementedError
@@ -26,6 +42,10 @@ class Cut(Nemesis):
         self._cut = list(await self.choose())
         await self._set(True)
         return [f"{source}>{target}" for source, target in self._cut] or None
+
+    async def inject_on(self, name: str) -> object:
+        self._first = name
+        return await Cut.inject(self)
 
     async def heal(self) -> None:
         await self._set(False)
@@ -38,6 +58,8 @@ class Cut(Nemesis):
         await self.cluster.network.changed()
 
     def shuffled(self) -> list[str]:
+        if self._first is not None:
+            return starting_with(self._first, self.cluster.names, self.rng)
         return self.rng.sample(self.cluster.names, len(self.cluster.names))
 
 
@@ -96,9 +118,17 @@ class PartitionClients(Cut):
         return [(CLIENT, leader), (leader, CLIENT)] if leader is not None else []
 
 
+class CutLink(Cut):
+    name = "cut-link"
+
+    async def choose(self) -> Iterable[Pair]:
+        return one_link(self.shuffled(), self.rng)
+
+
 class Flapping(Cut):
     name = "flapping"
     seconds = (0.0, 0.0)
+    _flapping: asyncio.Task[None] | None = None
 
     async def choose(self) -> Iterable[Pair]:
         return isolate(self.shuffled())
@@ -106,11 +136,31 @@ class Flapping(Cut):
     async def inject(self) -> object:
         details = await super().inject()
         for period in flaps(self.rng):
-            await self._set(True)
-            await asyncio.sleep(period)
-            await self._set(False)
-            await asyncio.sleep(period)
+            await self._flap(period)
         return details
+
+    async def inject_on(self, name: str) -> object:
+        await super().inject_on(name)
+        period = self.rng.choice(FLAP_SECONDS)
+
+        async def flap() -> None:
+            while True:
+                await self._flap(period)
+
+        self._flapping = asyncio.create_task(flap())
+        return [name, period]
+
+    async def _flap(self, period: float) -> None:
+        await self._set(True)
+        await asyncio.sleep(period)
+        await self._set(False)
+        await asyncio.sleep(period)
+
+    async def heal(self) -> None:
+        if self._flapping is not None:
+            self._flapping.cancel()
+            await asyncio.wait([self._flapping])
+        await super().heal()
 
 
 class Vanish(Cut):
@@ -160,10 +210,14 @@ class Slow(Degraded):
     name = "slow"
 
     async def inject(self) -> object:
-        delay = self.rng.choice((0.01, 0.05, 0.2))
-        names = self.cluster.names
-        victims = names if self.rng.random() < 0.5 else [self.rng.choice(names)]
-        for link in self.links(victims, names):
+        delay, names = self.rng.choice(DELAYS_SECONDS), self.cluster.names
+        return await self._delay(names if self.rng.random() < 0.5 else [self.rng.choice(names)], delay)
+
+    async def inject_on(self, name: str) -> object:
+        return await self._delay([name], self.rng.choice(DELAYS_SECONDS))
+
+    async def _delay(self, victims: list[str], delay: float) -> object:
+        for link in self.links(victims, self.cluster.names):
             link.delay, link.jitter = delay, delay / 2
         await self.cluster.network.changed()
         return [victims, delay]
@@ -180,8 +234,14 @@ class Lossy(Degraded):
     name = "lossy"
 
     async def inject(self) -> object:
+        return await self._lose(self.all_links())
+
+    async def inject_on(self, name: str) -> object:
+        return [name, await self._lose(self.links([name], self.cluster.names))]
+
+    async def _lose(self, links: list[Link]) -> float:
         loss = self.rng.choice(LOSS_RATES)
-        for link in self.all_links():
+        for link in links:
             link.loss = link.doubled = loss
         await self.cluster.network.changed()
         return loss

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import time
 
+from jepsen.faults.permanent import CLOCK_OFFSETS_SECONDS
 from jepsen.real import preload
 from jepsen.real.cluster import ClusterError
 from jepsen.real.nemeses.base import Attack, Nemesis
@@ -28,6 +29,11 @@ class Kill(Nemesis):
         self._down = self.attack.pick(self.rng.randint(1, 2))
         await self.cluster.kill(*self._down)
         return self._down or None
+
+    async def inject_on(self, name: str) -> object:
+        self._down = [name]
+        await self.cluster.kill(name)
+        return [name]
 
     async def heal(self) -> None:
         down, self._down = self._down, []
@@ -78,6 +84,11 @@ class Pause(Nemesis):
         self._paused = self.attack.pick(1)
         self.cluster.pause(*self._paused)
         return self._paused or None
+
+    async def inject_on(self, name: str) -> object:
+        self._paused = [name]
+        self.cluster.pause(name)
+        return [name]
 
     async def heal(self) -> None:
         paused, self._paused = self._paused, []
@@ -143,6 +154,13 @@ class Clock(Nemesis):
             clocks.set(name, "clock_offset", self.rng.choice((-0.2, 0.2)))
             await asyncio.sleep(self.rng.uniform(0.001, 0.05))
         return [name, how]
+
+    async def inject_on(self, name: str) -> object:
+        clocks, offset = self.attack.machine.preload, self.rng.choice(CLOCK_OFFSETS_SECONDS)
+        if name not in clocks.nodes:
+            return None
+        clocks.set(name, "clock_offset", offset)
+        return [name, "jump", offset]
 
     async def heal(self) -> None:
         """A jump sometimes stays: nothing promises that a clock is ever set right."""

@@ -1,4 +1,4 @@
-"""Disk faults: wipes, corruption, truncation, full disks, slow or failed fsync, and power loss.
+"""Disk faults: wipes, corruption, truncation, full disks, slow, stalled or failed fsync, and power loss.
 
 Restoring an old disk image is not injected: Raft does not tolerate a node that silently forgets a vote or an
 acknowledged entry.
@@ -190,7 +190,13 @@ class DiskFull(OnDisk):
 
     async def inject(self) -> object:
         self._full = self.attack.pick(1, self.with_disks())
-        leave = self.rng.choice(FULL_BYTES)
+        return self._fill(self.rng.choice(FULL_BYTES))
+
+    async def inject_on(self, name: str) -> object:
+        self._full = [name] if name in self.with_disks() else []
+        return self._fill(self.rng.choice(FULL_BYTES))
+
+    def _fill(self, leave: int) -> object:
         for name in self._full:
             self.cluster.nodes[name].wanted = leave > 0  # a commit that finds no room ends the process
             try:
@@ -303,7 +309,13 @@ class SlowFsync(Sync):
     async def inject(self) -> object:
         names = self.attack.machine.preload.nodes
         self._slow = names if self.rng.random() < 0.3 else [self.rng.choice(names)]
-        seconds = self.rng.choice((0.01, 0.05, 0.3, 1.0, 3.0))
+        return self._delay(self.rng.choice((0.01, 0.05, 0.3, 1.0, 3.0)))
+
+    async def inject_on(self, name: str) -> object:
+        self._slow = [name] if name in self.attack.machine.preload.nodes else []
+        return self._delay(self.rng.choice((0.3, 1.0, 3.0))) if self._slow else None
+
+    def _delay(self, seconds: float) -> object:
         for name in self._slow:
             self.attack.machine.preload.set(name, "sync_seconds", seconds)
         return [self._slow, seconds]
@@ -312,6 +324,43 @@ class SlowFsync(Sync):
         slow, self._slow = self._slow, []
         for name in slow:
             self.attack.machine.preload.set(name, "sync_seconds", 0.0)
+
+
+class Stall(Sync):
+    """Syncs of some of a node's files hang."""
+
+    seconds = (2.0, 8.0)
+    takes_nodes = True
+    field = "?"  # of the preloaded library
+
+    def __init__(self, attack: Attack) -> None:
+        super().__init__(attack)
+        self._stalled: list[str] = []
+
+    async def inject(self) -> object:
+        picked = self.attack.pick(1, self.attack.machine.preload.nodes)
+        return await self.inject_on(picked[0]) if picked else None
+
+    async def inject_on(self, name: str) -> object:
+        if name not in self.attack.machine.preload.nodes:
+            return None
+        self._stalled = [name]
+        self.attack.machine.preload.set(name, self.field, 1.0)
+        return [name]
+
+    async def heal(self) -> None:
+        stalled, self._stalled = self._stalled, []
+        for name in stalled:
+            self.attack.machine.preload.set(name, self.field, 0.0)
+        self.attack.release(stalled)
+
+
+class StallLog(Stall):
+    name, field = "stall-log", "stall_log"
+
+
+class StallState(Stall):
+    name, field = "stall-state", "stall_state"
 
 
 async def start_or_replace(cluster: Cluster, name: str) -> None:

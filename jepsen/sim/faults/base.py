@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing
@@ -71,13 +71,31 @@ class Fault:
         self.rng = rng
         self.targets: list[str] = []
         self.took_effect = True  # False if it was rejected, got no response or had no target
+        self._repeating: asyncio.Task[None] | None = None
 
     async def inject(self) -> object:
         """Start the fault and return JSON details for the history, or None if it could not be injected."""
         raise NotImplementedError
 
+    async def inject_on(self, name: str) -> object:
+        """As `inject`, but on this running node alone, and without end until `heal`. For permanent faults."""
+        raise NotImplementedError
+
     async def heal(self) -> None:
         self.release()
+
+    def repeat(self, cycle: Callable[[], Awaitable[None]]) -> None:
+        """Run the cycle in the background until `stop_repeating`."""
+
+        async def run() -> None:
+            while True:
+                await cycle()
+
+        self._repeating = asyncio.create_task(run())
+
+    def stop_repeating(self) -> None:
+        if self._repeating is not None:
+            self._repeating.cancel()
 
     def release(self) -> None:
         """Release and start the targets. `kill-all` leaves restarting a reserved node to the fault that reserved it."""

@@ -1,4 +1,4 @@
-"""Disk faults: slow, full, failing, corrupt and wiped disks.
+"""Disk faults: slow, stalled, full, failing, corrupt and wiped disks.
 
 Unsynced writes are lost by the kill faults in processes.py. Restoring an old disk image is not injected: Raft does not
 tolerate a node that silently forgets a vote or an acknowledged entry.
@@ -16,6 +16,9 @@ from jepsen.sim.faults.base import Fault
 from jepsen.sim.faults.pages import damage_page
 from jepsen.sim.node import SimNode
 from kvstore.base.errors import StorageFault
+from kvstore.storage.log.memory_journal import MemoryFiles
+from kvstore.storage.memory import MemoryDisk
+from kvstore.storage.memory_env import MemoryEnvironment
 
 FLIPS_MAX = 8
 AGE_SECONDS_MAX = 3.0  # of what a page goes back to
@@ -31,9 +34,50 @@ class SlowDisk(Fault):
             self.cluster.machines[name].disk_seconds = (seconds / 10, seconds)
         return [names, seconds]
 
+    async def inject_on(self, name: str) -> object:
+        seconds = self.rng.choice((0.2, 0.5, 3.0))
+        self.cluster.machines[name].disk_seconds = (seconds / 10, seconds)
+        return [name, seconds]
+
     async def heal(self) -> None:
         for machine in self.cluster.machines.values():
             machine.disk_seconds = self.cluster.swarm.disk_seconds
+
+
+class Stall(Fault):
+    """Commits to some of a node's files hang, also after a restart."""
+
+    seconds = (2.0, 8.0)
+
+    def files(self, disk: MemoryDisk) -> list[MemoryEnvironment | MemoryFiles]:
+        raise NotImplementedError
+
+    async def inject(self) -> object:
+        return await self.inject_on(self.targets[0]) if self.pick() else None
+
+    async def inject_on(self, name: str) -> object:
+        self.targets, disk = [name], self.cluster.machines[name].disk
+        disk.stalled += self.files(disk)
+        return [name]
+
+    async def heal(self) -> None:
+        for name in self.targets:
+            self.cluster.machines[name].disk.stalled.clear()
+        self.release()
+
+
+class StallLog(Stall):
+    name = "stall-log"
+
+    def files(self, disk: MemoryDisk) -> list[MemoryEnvironment | MemoryFiles]:
+        return [disk.log_files, disk.log_env]
+
+
+class StallState(Stall):
+    name = "stall-state"
+
+    def files(self, disk: MemoryDisk) -> list[MemoryEnvironment | MemoryFiles]:
+        return [disk.state_env]
 
 
 class DiskFull(Fault):
@@ -47,6 +91,10 @@ class DiskFull(Fault):
         for name in names:
             self.cluster.machines[name].full = True
         return names
+
+    async def inject_on(self, name: str) -> object:
+        self.cluster.machines[name].full = True
+        return [name]
 
     async def heal(self) -> None:
         for machine in self.cluster.machines.values():
@@ -180,4 +228,14 @@ class BadPage(Fault):
         return next((f"{name} has not repaired {finding}" for finding in health.unrepaired()), None)
 
 
-FAULTS: tuple[type[Fault], ...] = (SlowDisk, DiskFull, NoRoom, FailedFsync, Wipe, BitFlip, BadPage)
+FAULTS: tuple[type[Fault], ...] = (
+    SlowDisk,
+    DiskFull,
+    NoRoom,
+    FailedFsync,
+    Wipe,
+    BitFlip,
+    BadPage,
+    StallLog,
+    StallState,
+)

@@ -6,7 +6,20 @@ import asyncio
 import random
 from itertools import permutations
 
-from jepsen.faults.network import LOSS_RATES, Pair, both_ways, bridge, flaps, halves, isolate, one_way, ring
+from jepsen.faults.network import (
+    FLAP_SECONDS,
+    LOSS_RATES,
+    Pair,
+    both_ways,
+    bridge,
+    flaps,
+    halves,
+    isolate,
+    one_link,
+    one_way,
+    ring,
+    starting_with,
+)
 from jepsen.sim.faults.base import Attack, Fault
 from jepsen.sim.network import CLIENTS
 
@@ -24,12 +37,20 @@ class Cut(Fault):
 
     async def inject(self) -> object:
         ends = self.cluster.ends()
-        self._cut = self.choose(self.rng.sample(ends, len(ends))) if len(ends) > 1 else []
+        return self._begin(self.choose(self.rng.sample(ends, len(ends))) if len(ends) > 1 else [])
+
+    async def inject_on(self, name: str) -> object:
+        end = self.cluster.end_of(name)
+        return None if end is None else self._begin(self.choose(starting_with(end, self.cluster.ends(), self.rng)))
+
+    def _begin(self, pairs: list[Pair]) -> object:
+        self._cut = pairs
         self.cluster.network.cut(self._cut)
         names = {self.cluster.end_of(name): name for name in self.cluster.names} | {CLIENTS: CLIENTS}
         return [f"{names[source]}>{names[target]}" for source, target in self._cut] or None
 
     async def heal(self) -> None:
+        self.stop_repeating()
         cut, self._cut = self._cut, []
         self.cluster.network.heal(cut)
 
@@ -95,6 +116,13 @@ class PartitionClients(Cut):
         return both_ways([CLIENTS], ends[: self.rng.randint(1, len(ends))])
 
 
+class CutLink(Cut):
+    name = "cut-link"
+
+    def choose(self, ends: list[str]) -> list[Pair]:
+        return one_link(ends, self.rng)
+
+
 class Flapping(PartitionOne):
     name = "flapping"
     seconds = (0.0, 0.0)
@@ -107,6 +135,21 @@ class Flapping(PartitionOne):
             await asyncio.sleep(period)
             self.cluster.network.cut(self._cut)
         return details
+
+    async def inject_on(self, name: str) -> object:
+        if await super().inject_on(name) is None:
+            return None
+        pairs, seconds = self._cut, self.rng.choice(FLAP_SECONDS)
+
+        async def cycle() -> None:
+            await asyncio.sleep(seconds)
+            self.cluster.network.heal(self._cut)
+            self._cut = []
+            await asyncio.sleep(seconds)
+            self._begin(pairs)
+
+        self.repeat(cycle)
+        return [name, seconds]
 
 
 class Degraded(Fault):
@@ -128,6 +171,10 @@ class Degraded(Fault):
         names = {self.cluster.end_of(name): name for name in self.cluster.names} | {CLIENTS: CLIENTS}
         where = {"all": [], "node": [names[one]]}.get(how, [names[one], names[other]])
         return [how, *where, self.degrade(pairs)]
+
+    async def inject_on(self, name: str) -> object:
+        end = self.cluster.end_of(name)
+        return None if end is None else [name, self.degrade(both_ways([end], self.cluster.ends()))]
 
     def degrade(self, pairs: list[Pair]) -> float:
         """Degrade the links and return the delay or loss rate."""
@@ -167,4 +214,5 @@ FAULTS: tuple[type[Fault], ...] = (
     Flapping,
     Slow,
     Lossy,
+    CutLink,
 )

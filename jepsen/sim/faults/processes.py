@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from jepsen.faults.permanent import CLOCK_OFFSETS_SECONDS
 from jepsen.sim.faults.base import Fault
 
 
@@ -18,7 +19,13 @@ class Kill(Fault):
         self.cluster.kill(*names)
         return list(names) or None
 
+    async def inject_on(self, name: str) -> object:
+        self.targets = [name]
+        self.cluster.kill(name)
+        return [name]
+
     async def heal(self) -> None:
+        self.stop_repeating()
         self.cluster.start(*self.targets)
         self.release()
 
@@ -37,6 +44,18 @@ class KillOften(Kill):
             self.cluster.start(*names)
             await asyncio.sleep(self.rng.uniform(0.05, 1.5))
         return names or None
+
+    async def inject_on(self, name: str) -> object:
+        self.targets, seconds = [name], self.rng.choice((1.5, 4.0, 8.0))
+
+        async def cycle() -> None:
+            self.cluster.kill(name)
+            await asyncio.sleep(self.rng.uniform(0.0, 1.0))
+            self.cluster.start(name)
+            await asyncio.sleep(seconds)
+
+        self.repeat(cycle)
+        return [name, seconds]
 
 
 class KillAll(Fault):
@@ -64,6 +83,11 @@ class Pause(Fault):
         for name in names:
             self.cluster.pause(name)
         return list(names) or None
+
+    async def inject_on(self, name: str) -> object:
+        self.targets = [name]
+        self.cluster.pause(name)
+        return [name]
 
     async def heal(self) -> None:
         for name in self.targets:
@@ -97,6 +121,11 @@ class Clock(Fault):
         machine = self.cluster.machines[self.rng.choice(self.cluster.names)]
         machine.clock.offset_ms += self.rng.choice((-3_600_000, -2_000, -100, 100, 2_000, 3_600_000))
         return [machine.name, machine.clock.offset_ms]
+
+    async def inject_on(self, name: str) -> object:
+        clock = self.cluster.machines[name].clock
+        clock.offset_ms = self.rng.choice(CLOCK_OFFSETS_SECONDS) * 1_000
+        return [name, clock.offset_ms]
 
     async def heal(self) -> None:
         for machine in self.cluster.machines.values():

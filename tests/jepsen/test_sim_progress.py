@@ -1,0 +1,118 @@
+"""Permanent faults in simulation: they touch only their node, a sound store passes, and a broken one is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+
+import pytest
+from click.testing import CliRunner
+
+from jepsen.commands import jepsen
+from jepsen.commands.simulate import plan_of
+from jepsen.faults import catalogue
+from jepsen.sim.faults import FAULTS
+from jepsen.sim.network import CLIENTS
+from jepsen.sim.plan import PERMANENT, Plan
+from jepsen.sim.shrink import Shrinker
+from jepsen.sim.simulation import run_plan
+from jepsen.sim.wire import SimForwarder
+from jepsen.workloads import progress
+from tests.jepsen.test_sim_faults import flushed, in_cluster, write
+from tests.jepsen.test_sim_shrink import result_of
+from tests.jepsen.test_simulate import run_briefly
+
+QUIET = {"fault_seconds": 1.0, "rate": 5.0, "shards": 2}
+
+
+@pytest.mark.parametrize("name", catalogue.permanent("sim"))
+def test_a_permanent_fault_lasts_and_touches_only_its_node(name):
+    async def body(cluster, attack):
+        ends = {cluster.end_of(one): one for one in cluster.names} | {CLIENTS: CLIENTS}
+        network, fault = cluster.network, FAULTS[name](attack, random.Random(1))
+
+        def touched():
+            links = [*network._cuts, *network.raft._slower, *network.raft._lossier]
+            assert all("n2" in (ends[source], ends[target]) for source, target in links)
+            return {"n2" for _ in links} | {
+                one.name
+                for one in cluster.machines.values()
+                if not one.serves
+                or one.full
+                or one.disk.stalled
+                or one.disk_seconds != cluster.swarm.disk_seconds
+                or abs(one.clock.offset_ms) > cluster.swarm.skew_ms
+            }
+
+        assert await fault.inject_on("n2")
+        await asyncio.sleep(9.0)
+        seen = set()
+        for _ in range(1_000):
+            await asyncio.sleep(0.01)
+            seen |= touched()
+        assert seen == {"n2"}
+        await fault.heal()
+        await cluster.wait_started()
+        assert name == "clock" or not touched()  # a wrong clock sometimes stays
+
+    in_cluster(body)
+
+
+@pytest.mark.parametrize(("name", "logs"), [("stall-state", True), ("stall-log", False)])
+def test_a_stall_holds_only_its_files(name, logs):
+    async def body(cluster, attack):
+        await flushed(cluster)
+        fault, machine = FAULTS[name](attack, random.Random(1)), cluster.machines["n2"]
+        await fault.inject_on("n2")
+        before = machine.disk.state_env.last_id
+        await write(cluster, 5)
+        await flushed(cluster)
+        assert (machine.node.host.environment.log_store.wait_seconds < 1.0) is logs
+        assert not logs or machine.disk.state_env.last_id == before
+        await fault.heal()
+        await flushed(cluster)
+        assert machine.disk.state_env.last_id > before
+
+    in_cluster(body)
+
+
+def test_permanent_faults_leave_the_rest_of_a_plan_alone_and_shrink_with_it():
+    plain = plan_of(1, ("register",), ("kill", "split"))
+    plan = plan_of(1, ("register",), ("kill", "split"), catalogue.permanent("sim"))
+    lasting = [one for one in plan.strikes if one.slot == PERMANENT]
+    assert (plan.strikes, plan.steps) == ((*plain.strikes, *lasting), plain.steps)
+    assert Plan.decode(plan.encode()) == plan
+    needed = lasting[-1]
+    shrunk = Shrinker(result_of(plan, fails=True), lambda one: result_of(one, fails=needed in one.strikes)).shrink()
+    assert shrunk.result.plan.strikes == (needed,)
+    assert shrunk.result.plan.seconds < 1.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault", "nodes"), [("kill", 3), ("pause", 5), ("partition-one", 3), ("stall-log", 3)])
+def test_a_majority_serves_beside_a_failed_minority(fault, nodes):
+    result = run_briefly(1, ("register",), ("kill",), permanent=(fault,), nodes=nodes, **QUIET)
+    assert result.valid is True, result.problems
+    assert result.faults[fault]
+    assert result.histories["progress"].count(b'"ok","f":"serve"') > 50
+
+
+@pytest.mark.slow
+def test_nodes_that_do_not_forward_are_reported_and_the_failure_replays(tmp_path, monkeypatch):
+    """The smart client does not notice, so neither does a run without permanent faults."""
+
+    async def refuse(self, address):
+        raise ConnectionResetError("no forwarding")
+
+    monkeypatch.setattr(SimForwarder, "_open", refuse)
+    monkeypatch.setattr(progress, "JUDGED_SECONDS", 7.0)
+    command = ["simulate", "--seeds", "2", "--workload", "register", "--nemesis", "none", "--shrink-seconds", "0"]
+    assert CliRunner().invoke(jepsen, [*command, "--out", str(tmp_path)]).exit_code == 0
+    failed = CliRunner().invoke(jepsen, [*command, "--permanent", "pause", "--out", str(tmp_path)])
+    assert failed.exit_code == 1, failed.output
+    assert re.search(r"healthy n\d did not serve shard \d.*Permanent faults: pause on n\d", failed.output)
+    assert "--nemesis none --permanent pause " in failed.output
+    again = run_plan(Plan.decode((tmp_path / "seed-2.plan.json").read_bytes()))
+    assert again.kinds == {"progress"}
+    assert again.histories["progress"] == (tmp_path / "seed-2-progress.jsonl").read_bytes()
