@@ -12,6 +12,7 @@ from jepsen.bugs import (
     archives,
     bystanders,
     disks,
+    health,
     membership,
     merges,
     operations,
@@ -41,5 +42,6 @@ FAMILIES = (
     bystanders,
     archives,
     disks,
+    health,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}
