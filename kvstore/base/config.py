@@ -15,6 +15,7 @@ from typing import NamedTuple
 from kvstore.base.errors import StartRefused
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import DEAD_AFTER_SECONDS, DISK_RESERVE_BYTES, LMDB_MAP_BYTES, MIB, VALUE_BYTES_MAX, Limits
+from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
 from kvstore.base.origins import normalize_origin
 
 
@@ -106,6 +107,7 @@ class NodeConfig:
     heartbeat_ms: int = 100
     election_ms: int = 1_000  # minimum timeout; the maximum is twice this
     value_bytes_max: int = VALUE_BYTES_MAX
+    memory_bytes: int = BUDGET_BYTES_DEFAULT  # this node's budget; see memory.py
     map_bytes: int = LMDB_MAP_BYTES
     reserve_bytes: int = DISK_RESERVE_BYTES  # ballast file, released when the disk fills; 0 = none
     flush_interval_ms: int = 5_000
@@ -147,6 +149,8 @@ class NodeConfig:
             raise StartRefused("--tls-cert, --tls-key and --tls-ca must be given together")
         if not all(self.cluster_secrets):
             raise StartRefused("a cluster secret cannot be empty")
+        if self.memory_bytes < BUDGET_BYTES_MIN:
+            raise StartRefused(f"--memory must be at least {BUDGET_BYTES_MIN // MIB} MiB")
         if not 0 <= self.map_bytes < 2**63:
             raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
         for origin in self.allowed_origins:

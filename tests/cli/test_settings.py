@@ -71,6 +71,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
         heartbeat-ms = 40
         election-ms = 400
         flush-interval-ms = 1000
+        memory = "512MiB"
         map-bytes = 1073741824
         reserve-bytes = 0
         start-timeout-ms = 5000
@@ -100,6 +101,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
             heartbeat_ms=40,
             election_ms=400,
             flush_interval_ms=1000,
+            memory_bytes=512 << 20,
             map_bytes=1 << 30,
             reserve_bytes=0,
             start_timeout_ms=5000,

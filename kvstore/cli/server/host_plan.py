@@ -37,6 +37,7 @@ class HostPlan:
         return {
             **self.settings.values,
             "processes": 1,
+            "memory": node.memory_bytes,
             "name": node.name,
             "data": str(node.data),
             "listen": node.listen,

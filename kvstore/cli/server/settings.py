@@ -21,6 +21,7 @@ from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, spl
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.security import is_loopback
+from kvstore.cli.server.host_memory import node_budget, parse_size
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
@@ -184,6 +185,9 @@ SETTINGS = (
     Setting("processes", "processes", _processes, "N",
             "Run and supervise N nodes as one host, to use more cores: NAME, NAME.2 and so on, with consecutive ports. "
             "The host label defaults to NAME. [1]"),
+    Setting("memory", "memory_bytes", parse_size, "SIZE",
+            "Memory budget, such as 1GiB, without the page cache. --processes divide it; each needs 256MiB. "
+            "[3/4 of the cgroup's limit or half of the machine, up to 4GiB per process]"),
     Setting("listen", "listen", _text, "HOST:PORT", "Listen address for clients, peers and metrics. [127.0.0.1:7001]"),
     Setting("advertise", "advertise", _text, "HOST:PORT", "Address for peers and clients to use. [same as --listen]"),
     Setting("etcd-listen", "etcd_listen", _addresses, "HOST:PORT[=KEYSPACE]",
@@ -349,6 +353,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
         raise StartRefused("--auth-mode needs --root-token-file; without it, authentication is off")
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
     processes = chosen.pop("processes", 1)
+    chosen["memory_bytes"] = node_budget(chosen.get("memory_bytes"), processes, warnings.append)
     if "tls_mode" in chosen and "tls_cert" not in chosen:
         raise StartRefused("--tls-mode needs --tls-cert, --tls-key and --tls-ca")
     _fill_advertise(chosen)

@@ -1,0 +1,66 @@
+"""The memory budget of a host's nodes: as given, or else derived from the cgroup's limit and the machine.
+
+Invariant: a derived budget leaves room for the page cache, which counts towards a cgroup's limit too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal
+from pathlib import Path, PurePosixPath
+
+from kvstore.base.errors import StartRefused
+from kvstore.base.limits import MIB
+from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
+
+CGROUP_PART = 0.75
+MACHINE_PART = 0.5  # other programs run there too
+_SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,6})?) ?(?:([KMGT])(I?))?B?")
+
+
+def parse_size(raw: object) -> int:
+    """Bytes, or a number with a unit: GiB and Gi are binary, GB and G decimal. Raises ValueError."""
+    if (match := _SIZE.fullmatch(str(raw).upper())) is None:
+        raise ValueError(f"{raw!r} is not a size, such as 512MiB or 2GiB")
+    power = "KMGT".index(match[2]) + 1 if match[2] else 0
+    return int(Decimal(match[1]) * (1024 if match[3] else 1000) ** power)
+
+
+def node_budget(given: int | None, processes: int, warn: Callable[[str], None]) -> int:
+    """Each node's part of the host's budget. Raises StartRefused if one that was `given` is too small."""
+    each = (available_bytes() if given is None else given) // processes
+    if each >= BUDGET_BYTES_MIN:
+        return min(each, BUDGET_BYTES_DEFAULT) if given is None else each
+    problem = f"leaves each node {each // MIB} MiB, but a node needs {BUDGET_BYTES_MIN // MIB} MiB"
+    if given is not None:
+        raise StartRefused(f"--memory {problem}")
+    warn(f"the memory of this machine or container {problem}; under load it may run out of memory")
+    return BUDGET_BYTES_MIN
+
+
+def available_bytes(root: Path = Path("/")) -> int:
+    machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return int(min([MACHINE_PART * machine, *(CGROUP_PART * limit for limit in _cgroup_limits(root))]))
+
+
+def _cgroup_limits(root: Path) -> Iterator[int]:
+    """Of this process's cgroup and its ancestors. A container may see its own as the root of the hierarchy."""
+    try:
+        lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers:  # version 2
+            mount, names = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
+        elif "memory" in controllers.split(","):
+            mount, names = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+        else:
+            continue
+        group = PurePosixPath(path.lstrip("/"))
+        for file in [mount / folder / name for folder in (group, *group.parents) for name in names]:
+            with suppress(OSError, ValueError):  # no limit is written as "max"
+                yield int(file.read_text())

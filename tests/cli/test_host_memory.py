@@ -1,0 +1,83 @@
+"""The memory budget comes from a setting, or else from the cgroup and the machine, and is divided among processes."""
+
+import os
+
+import pytest
+
+from kvstore.base.config import NodeConfig
+from kvstore.base.errors import StartRefused
+from kvstore.base.limits import GIB, MIB
+from kvstore.cli.server import host_memory
+from kvstore.cli.server.host_memory import available_bytes, parse_size
+from kvstore.cli.server.host_plan import plan_host
+from kvstore.cli.server.settings import resolve
+
+
+def settings(variables=None, config_file=None, **flags):
+    return resolve(flags={"name": "a", "data": "/d"} | flags, variables=variables or {}, config_file=config_file)
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [("1GiB", GIB), ("1Gi", GIB), ("1.5 gib", 1_536 * MIB), ("512MB", 512e6), ("2G", 2e9), ("7", 7), (GIB, GIB)],
+)
+def test_sizes(text, size):
+    assert parse_size(text) == size
+
+
+@pytest.mark.parametrize("text", ["", "GiB", "-1GiB", "1e9", "1iB", "50%", "1GiBs", True, "9" * 5_000, [1]])
+def test_other_text_is_refused(text):
+    with pytest.raises(StartRefused, match=r"--memory: .* is not a size"):
+        settings(memory=text)
+
+
+def test_each_source_sets_the_budget(tmp_path):
+    (file := tmp_path / "node.toml").write_text('memory = "1GiB"')
+    assert settings(config_file=file).config.memory_bytes == GIB
+    assert settings({"KVSTORE_MEMORY": "2GiB"}, file).config.memory_bytes == 2 * GIB
+    assert settings({"KVSTORE_MEMORY": "2GiB"}, file, memory="16GiB").config.memory_bytes == 16 * GIB
+
+
+def test_processes_divide_the_budget_once(tmp_path):
+    host = plan_host(settings(data=str(tmp_path), memory="1GiB", processes=4))
+    assert [settings(**host.values(place)).config.memory_bytes for place in range(4)] == [256 * MIB] * 4
+
+
+def test_a_budget_below_the_minimum_is_refused(tmp_path):
+    with pytest.raises(StartRefused, match="leaves each node 204 MiB, but a node needs 256 MiB"):
+        settings(memory="1GiB", processes=5)
+    with pytest.raises(StartRefused, match="at least 256 MiB"):
+        NodeConfig(name="a", data=tmp_path, memory_bytes=256 * MIB - 1)
+
+
+@pytest.mark.parametrize(
+    ("available", "processes", "budget", "warnings"),
+    [(3 * GIB, 2, 1_536 * MIB, 0), (64 * GIB, 2, 4 * GIB, 0), (300 * MIB, 2, 256 * MIB, 1)],
+)
+def test_a_derived_budget_never_refuses_a_start(monkeypatch, available, processes, budget, warnings):
+    monkeypatch.setattr(host_memory, "available_bytes", lambda: available)
+    found = settings(processes=processes)
+    assert (found.config.memory_bytes, len(found.warnings)) == (budget, warnings)
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "expected"),
+    [
+        (None, {}, 4 * GIB),
+        ("0::/", {"memory.max": "max"}, 4 * GIB),
+        ("0::/", {"memory.max": GIB}, 768 * MIB),
+        ("0::/", {"memory.max": 64 * GIB}, 4 * GIB),
+        ("0::/a/b", {"a/b/memory.max": 2 * GIB, "a/memory.max": GIB, "c/memory.max": MIB}, 768 * MIB),
+        ("0::/a", {"a/memory.max": "max", "a/memory.high": 2 * GIB}, 1_536 * MIB),
+        ("3:cpu:/b\n2:memory:/a\n0::/", {"memory/a/memory.limit_in_bytes": GIB}, 768 * MIB),
+        ("2:memory:/docker/unseen", {"memory/memory.limit_in_bytes": GIB}, 768 * MIB),
+        ("2:memory:/", {"memory/memory.limit_in_bytes": 2**63 - 4_096}, 4 * GIB),
+    ],
+)
+def test_the_lowest_limit_counts(tmp_path, monkeypatch, groups, files, expected):
+    monkeypatch.setattr(os, "sysconf", {"SC_PAGE_SIZE": 4_096, "SC_PHYS_PAGES": 8 * GIB // 4_096}.get)
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (files | ({"proc/self/cgroup": groups} if groups else {})).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert available_bytes(tmp_path) == expected
