@@ -203,10 +203,10 @@ def test_a_process_that_runs_is_seen_to():
 
 
 def test_too_many_processes_for_the_machine_are_warned_about():
-    assert size_warnings(4, cores=4, memory_bytes=4 * GIB) == []
-    cores, memory = size_warnings(8, cores=4, memory_bytes=4 * GIB)
+    assert size_warnings(4, GIB, cores=4, memory_bytes=4 * GIB) == []
+    cores, memory = size_warnings(8, GIB, cores=4, memory_bytes=4 * GIB)
     assert "4 cores" in cores
-    assert "5760 MiB" in memory
+    assert "8192 MiB" in memory
 
 
 def two_free_ports():

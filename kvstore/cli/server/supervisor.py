@@ -49,7 +49,6 @@ STACKS_BYTES_MAX = 65_536
 STUCK_SECONDS = 60.0  # between reports of a node that survives SIGKILL
 REASONS = ("hung", "exited", "refused")
 RELEASE_SECONDS = 5.0  # for the nodes of a killed supervisor to release their directories
-NODE_MEMORY_BYTES = 720 * MIB  # a busy node's peak: docs/installing.md
 
 
 class State(Enum):
@@ -266,7 +265,8 @@ async def _prepare(plan: HostPlan) -> None:
     if host_directory.divide(root):
         log.info("moved the data of %s to %s", plan.nodes[0].name, plan.nodes[0].data)
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    for warning in size_warnings(len(plan.nodes), cores=os.cpu_count() or 1, memory_bytes=memory):
+    budget = plan.settings.config.memory_bytes
+    for warning in size_warnings(len(plan.nodes), budget, cores=os.cpu_count() or 1, memory_bytes=memory):
         log.warning(warning)
 
 
@@ -279,14 +279,14 @@ def _probe_ports(node: NodeConfig) -> None:
         raise StartRefused(f"{node.name}: {refusal}") from refusal
 
 
-def size_warnings(processes: int, *, cores: int, memory_bytes: int) -> list[str]:
+def size_warnings(processes: int, budget_bytes: int, *, cores: int, memory_bytes: int) -> list[str]:
     warnings = []
     if processes > cores:
         warnings.append(f"--processes {processes} exceeds this machine's {cores} cores, which only adds overhead")
-    if processes * NODE_MEMORY_BYTES > memory_bytes:
+    if processes * budget_bytes > memory_bytes:
         warnings.append(
-            f"{processes} busy nodes can use {processes * NODE_MEMORY_BYTES // MIB} MiB of memory, but this machine "
-            f"has {memory_bytes // MIB} MiB: lower --processes"
+            f"{processes} busy nodes can use {processes * budget_bytes // MIB} MiB of memory, but this machine "
+            f"has {memory_bytes // MIB} MiB: lower --memory or --processes"
         )
     return warnings
 
