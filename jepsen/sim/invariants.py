@@ -228,8 +228,8 @@ def _miscounted_backlog(node: SimNode) -> str | None:
         proposals = replica.proposals
         if proposals.backlog.cost and not proposals.staged and not proposals.proposed:
             return f"shard {replica.group} has no requests but a backlog of {proposals.backlog.cost}"
-        total += proposals.backlog.cost if proposals.backlog.keyspace >= 0 else 0
-    counted = node.host.environment.backlog.used
+        total += proposals.backlog.charge if proposals.backlog.keyspace >= 0 else 0
+    counted = node.host.environment.memory.writes.used
     return None if counted == total else f"the node's backlog is {counted} but its shards have {total}"
 
 

@@ -169,8 +169,9 @@ class SimNode(Node):
         return self.transport
 
     def make_server(self) -> SimServer:
+        memory = self.host.environment.memory
         self._server = SimServer(
-            self._network, self.net, self.config, self.clock, self.metrics, founding_state=self.founding_state
+            self._network, self.net, self.config, self.clock, self.metrics, memory, founding_state=self.founding_state
         )
         return self._server
 

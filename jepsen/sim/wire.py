@@ -25,6 +25,7 @@ from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import STREAM_PROTOCOL
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.client.connection import ConnectionLost
 from kvstore.node.http import NodeHttp
@@ -181,10 +182,13 @@ class SimServer(NodeHttp):
         config: NodeConfig,
         clock: Clock,
         metrics: Metrics,
+        memory: Memory,
         *,
         founding_state: Callable[[], dict[str, object]],
     ) -> None:
-        super().__init__(config, cast(socket.socket, NoListener()), clock, metrics, founding_state=founding_state)
+        super().__init__(
+            config, cast(socket.socket, NoListener()), clock, metrics, memory, founding_state=founding_state
+        )
         self._host = host
         self._served: list[_Served] = []
         self.gossip: Callable[[str, Any], Any] | None = None  # handles gossip requests from peers

@@ -42,6 +42,7 @@ from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.routes import ROUTES, VALUE, Endpoints, Route
 from kvstore.api.stream.socket import STREAMS, StreamEndpoint
 from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Admin, DataService
@@ -63,6 +64,7 @@ def build_app(
     cluster_id: str,
     fatal: Fatal,
     extra_routes: Iterable[web.AbstractRouteDef] = (),
+    memory: Memory | None = None,
     bodies: BodyReader | None = None,
     dialer: PeerDialer = PLAINTEXT,
     dashboard_writes: bool = False,
@@ -70,17 +72,18 @@ def build_app(
     authenticator: Authenticator | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> web.Application:
-    """Build one node's application.
+    """Build one node's application. `dashboard_writes` lets its dashboard edit; the API accepts writes regardless.
 
-    `dashboard_writes` enables editing in the dashboard; the API accepts writes regardless. `fatal` receives any
-    AssertionError or StorageFault from a handler and must stop the process. The error is then re-raised.
+    `fatal` receives any AssertionError or StorageFault from a handler, which is then re-raised. It must stop the node.
     """
-    bodies, guard = bodies or BodyReader(), guard or BrowserGuard()
+    memory, guard = memory or Memory(), guard or BrowserGuard()
+    bodies = bodies or BodyReader(memory.requests)
     bodies.count_shed = service.count_shed
     refusals, in_flight = RefusalPace(), InFlight()
     streams = StreamEndpoint(
-        service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now
-    )
+        service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now,
+        memory=memory,
+    )  # fmt: skip
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
     app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)

@@ -16,6 +16,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
 from kvstore.api.http.browser_guard import BrowserGuard
+from kvstore.api.http.connection import charge_response
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.api.rest.conditions import refuse_unsupported
@@ -54,6 +55,11 @@ def edge(
             preflight = guard.preflight(request)
             if preflight is None:
                 response = await (handler(request) if access is None else access.handle(request, handler))
+                if type(response) is web.Response and type(body := response.body) is bytes:
+                    keyspace = request.match_info.get("keyspace", "")
+                    charge_response(
+                        request.transport, keyspace, len(body), read=bool(keyspace) and request.method == "GET"
+                    )
             else:
                 response = preflight
         except web.HTTPException as error:

@@ -46,6 +46,7 @@ ETCD_HISTORY_BYTES_DEFAULT = 2 * GIB  # etcd's default quota, which includes its
 POSITION_PIECES_MAX = 16_384  # key ranges in one position or resume token
 
 COST_BYTES = 4 * KIB  # this many bytes of a request cost as much as one key; see operations/traits.py
+SMALL_BYTES = 8 * KIB  # a larger request is bulk work; see pool.py
 FRAME_COST_MAX = 2_048  # of a frame of several mutations, without the term for bytes; then TOO_LARGE
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size
 ENTRY_OPERATIONS_MAX = 1_024  # by cost: an entry is applied in one step, at 2 to 50 us per key
@@ -63,9 +64,13 @@ OUTCOME_AHEAD_MS = 1_000  # within less skew than this, a shard cannot apply tha
 LOCK_WAITERS_MAX = 1_024  # frames per replica
 LOCK_WAITERS_BYTES_MAX = 32 * MIB
 PENDING_READS_MAX = 100_000  # reads waiting for a read index, per replica
-MEMTABLE_BYTES_MAX = 192 * MIB  # applied but unflushed, per node; then OVERLOADED
 MEMTABLE_COMMANDS_MAX = 800_000
+# A small memory budget lowers the next five, LOG_CACHE_BYTES and JOURNAL_BYTES_MAX; see memory.py.
+MEMTABLE_BYTES_MAX = 192 * MIB  # applied but unflushed, per node; then OVERLOADED
 RECORD_CACHE_BYTES = 64 * MIB  # recently read records, per node
+UNAPPLIED_BYTES_MAX = 16 * MIB  # committed entries that are loaded and wait to be applied, per replica
+ETCD_RESPONSE_BYTES_MAX = 256 * MIB  # of a Range
+ETCD_EVENTS_BYTES_MAX = 64 * MIB  # of one revision, for a watch that takes no fragments
 SESSION_ANSWERS_MAX = 200_000  # stored results per shard; evicting the oldest raises the session floor
 SESSION_WINDOW_MS = 600_000  # how long results are kept, and the maximum age of issued_at
 STAMP_AHEAD_MS_MAX = 5_000  # how far in the future a mutation may have been issued

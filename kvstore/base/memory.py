@@ -1,7 +1,7 @@
 """A node's memory budget, and every size that follows from it.
 
-The budget less BASE_BYTES is divided by the percentages below. Caches and queues stop at the limits in limits.py,
-beyond which more would not help.
+What the budget leaves above BASE_BYTES is divided by the percentages below. Caches and queues stop growing at their
+limits in limits.py, beyond which more would not help.
 
 Invariant: the sizes depend on the budget alone, never on the machine. None of them decides a result in apply, so
            nodes with different budgets hold the same data.
@@ -10,7 +10,44 @@ Invariant: at BUDGET_BYTES_MIN, a request or stream reply of the largest size fi
 
 from __future__ import annotations
 
-from kvstore.base.limits import GIB, MIB
+from kvstore.base import limits
+from kvstore.base.limits import GIB, KIB, MIB
+from kvstore.base.pool import Pool
 
 BUDGET_BYTES_MIN = 256 * MIB
 BUDGET_BYTES_DEFAULT = 4 * GIB  # for an embedded node, and the most that `kvstore serve` chooses by itself
+BASE_BYTES = 112 * MIB  # the interpreter, retry results, connections, and the requests that are being executed
+UNMETERED_BYTES = 64 * KIB  # a connection may buffer this much without a pool; the connection limit bounds it
+BULK_RESPONSE_BYTES = 256 * KIB  # a larger response takes the bulk lane
+
+
+class Memory:
+    """One node's pools and sizes, in bytes."""
+
+    def __init__(self, budget: int = BUDGET_BYTES_DEFAULT) -> None:
+        assert budget >= BUDGET_BYTES_MIN
+        self.budget = budget
+        percent = (budget - BASE_BYTES) // 100
+
+        self.requests = Pool(10 * percent, reserve=2 * percent)
+        """Input that waits: bodies, stream messages, etcd requests, forwarded frames and commits across shards."""
+        self.writes = Pool(3 * percent)
+        """Writes that a leader has queued. Each is in memory three times: as a frame, decoded, and as an entry."""
+        self.responses = Pool(25 * percent)
+        """Responses that are being built or wait for their readers, and HTTP/2 streams."""
+        self.watches = Pool(3 * percent)
+        """Changes that wait for the readers of native and REST watches."""
+
+        self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it
+        self.event_bytes_max = min(limits.ETCD_EVENTS_BYTES_MAX, self.responses.total // 3)
+
+    @property
+    def pools(self) -> dict[str, Pool]:
+        assert self.requests.reserve is not None
+        return {
+            "requests": self.requests,
+            "renewals": self.requests.reserve,
+            "writes": self.writes,
+            "responses": self.responses,
+            "watches": self.watches,
+        }

@@ -30,8 +30,8 @@ from kvstore.base.errors import (
 )
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import MIB
+from kvstore.base.pool import Pool
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
-from kvstore.base.shares import Shares
 from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
 from kvstore.host.increment_source import IncrementSource
@@ -125,7 +125,7 @@ class ShardBackups:
     def __init__(self, host: HostDriver) -> None:
         self._host = host
         self.environment = host.environment
-        self._open = Shares(OPEN_MAX)
+        self._open = Pool(OPEN_MAX)
         self._opened_at: dict[ShardBackup, int] = {}  # the size of the state file when each reader began
 
     @property

@@ -25,15 +25,15 @@ from kvstore.api.etcd.snapshot import Snapshots
 from kvstore.api.etcd.traffic import NodeTraffic
 from kvstore.api.etcd.transport import gateway
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
-from kvstore.api.etcd.transport.http2 import Http2Pool
+from kvstore.api.etcd.transport.http2 import Http2Server
 from kvstore.api.etcd.transport.listener import EtcdSite
-from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.connection_slots import ConnectionSlots
 from kvstore.api.http.server import ApiRunner
 from kvstore.api.rest.backup import BackupRelay, Pieces
 from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.gossip.driver import GossipDriver
 from kvstore.node.etcd_urls import EtcdUrls, own_urls
@@ -65,6 +65,7 @@ class NodeParts:
     gossip: GossipDriver
     peers: PeerClient
     slots: ConnectionSlots
+    memory: Memory
     tls: NodeTls | None
     dialer: PeerDialer
     cluster: str
@@ -87,16 +88,16 @@ class NodeEtcd:
         self.ready = False  # all keyspaces exist
         self.runners: list[ApiRunner] = []
         self._held: dict[EtcdAddress, EtcdSite] = {}
-        self.pool: Http2Pool | None = None
+        self.http2: Http2Server | None = None
 
     async def start(self, parts: NodeParts) -> None:
         """Build the servers. The caller then runs `open_listeners` and `urls.run`."""
-        config, metrics = self._config, self._metrics
+        config, metrics, memory = self._config, self._metrics, parts.memory
         self._keyspaces = parts.admin.keyspaces
         self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
         parts.admin.dispatcher.add(calls.etcd_urls.handled_by(self.urls.describe))
-        self.pool = pool = Http2Pool(metrics, parts.slots.release)
-        batcher, bodies = Batcher(), BodyReader()
+        self.http2 = http2 = Http2Server(metrics, memory.responses, parts.slots.release)
+        batcher = Batcher(memory)
         self._exits.push_async_callback(batcher.close)
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)
         availability = Availability(parts.router, parts.peer_alive)
@@ -121,8 +122,9 @@ class NodeEtcd:
                 traffic=traffic,
             )
             runner = ApiRunner(
-                gateway.build_app(endpoint, exporter, guard=guard, bodies=bodies, metrics=metrics, fatal=parts.fatal),
+                gateway.build_app(endpoint, exporter, guard=guard, memory=memory, metrics=metrics, fatal=parts.fatal),
                 metrics=metrics,
+                memory=memory,
                 shutdown_timeout=SHUTDOWN_SECONDS,
                 tls=parts.tls,
                 slots=parts.slots,
@@ -132,7 +134,7 @@ class NodeEtcd:
             self.runners.append(runner)
             grpc = GrpcServer(endpoint, metrics, parts.fatal)
             self._exits.push_async_callback(grpc.close)
-            self._held[address] = EtcdSite(runner, listener, grpc, pool)
+            self._held[address] = EtcdSite(runner, listener, grpc, http2)
         self._exits.push_async_callback(self._close)
 
     def _snapshots(self, parts: NodeParts, availability: Availability) -> Snapshots:
@@ -203,12 +205,12 @@ class NodeEtcd:
 
     async def drain(self) -> None:
         """Stop listening, end the streams, and wait a bounded time for unary calls."""
-        if self.pool is not None:
+        if self.http2 is not None:
             await self._stop_listening()
-            await asyncio.gather(self.pool.drain(SHUTDOWN_SECONDS), *(runner.drain() for runner in self.runners))
+            await asyncio.gather(self.http2.drain(SHUTDOWN_SECONDS), *(runner.drain() for runner in self.runners))
 
     async def _close(self) -> None:
-        assert self.pool is not None
+        assert self.http2 is not None
         await self._stop_listening()
-        await self.pool.close()
+        await self.http2.close()
         await asyncio.gather(*(runner.cleanup() for runner in self.runners))

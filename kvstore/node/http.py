@@ -31,7 +31,9 @@ from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import KVError, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.limits import MIB
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
 from kvstore.transport.listening import ListeningSite
@@ -85,6 +87,7 @@ class NodeHttp:
         listener: socket.socket,
         clock: Clock,
         metrics: Metrics,
+        memory: Memory,
         *,
         founding_state: Callable[[], dict[str, object]],
         tls: NodeTls | None = None,
@@ -99,8 +102,9 @@ class NodeHttp:
         self._founding_state = founding_state
         self._secrets = config.cluster_secrets
         self._guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
-        self._bodies = BodyReader()
-        self._unverified_bodies = BodyReader(bytes_total_max=4 * ADMIN_BODY_BYTES_MAX)  # cannot starve other uploads
+        self._memory = memory
+        self._bodies = BodyReader(memory.requests)
+        self._unverified_bodies = BodyReader(Pool(4 * ADMIN_BODY_BYTES_MAX))  # cannot starve other uploads
         self.runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
         self._refusal_logged_ms = -REFUSAL_LOG_MS
@@ -120,7 +124,7 @@ class NodeHttp:
         app.router.add_get(FOUNDING_PATH, self._founding)
         app.router.add_get("/healthz", self._alive)
         app.router.add_route("*", r"/{path:[\s\S]*}", self._not_ready)
-        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
+        await self._serve(app)
 
     async def serve(
         self,
@@ -146,6 +150,7 @@ class NodeHttp:
             authenticator=authenticator,
             now=self._clock.perf,
             fatal=fatal,
+            memory=self._memory,
             bodies=self._bodies,
             dialer=self._dialer,
             extra_routes=[
@@ -154,9 +159,12 @@ class NodeHttp:
                 *peer_routes,
             ],
         )
-        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
+        await self._serve(app)
 
-    async def _serve(self, runner: ApiRunner) -> None:
+    async def _serve(self, app: web.Application) -> None:
+        runner = ApiRunner(
+            app, metrics=self._metrics, memory=self._memory, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls
+        )
         self.runners.append(runner)
         await runner.setup()
         while len(self.runners) > 1:

@@ -1,6 +1,6 @@
 """The cost of a shard's queued writes, and the rule that admits another frame.
 
-A frame is admitted while the shard's window (admission.py) and its keyspace's part of the node's window have room.
+A frame is admitted while the shard's window (admission.py) and its keyspace's share of the node's pool have room.
 Otherwise it may use the allowance of its lane. The log is first in, first out, so nothing overtakes: these bounds are
 what keeps a renewal's wait short.
 
@@ -13,18 +13,15 @@ from __future__ import annotations
 
 import math
 
-from kvstore.base.limits import KIB, STAGED_BYTES_MAX
-from kvstore.base.shares import Shares
+from kvstore.base.limits import SMALL_BYTES, STAGED_BYTES_MAX
+from kvstore.base.pool import BULK, FINISHING, INTERNAL, RENEWAL, SMALL, Pool
 from kvstore.operations.traits import Priority, Traits
 from kvstore.replica.admission import WINDOW_MAX, Admission
 
 SMALL_COST = 8
-SMALL_BYTES = 8 * KIB
-NODE_WINDOW = WINDOW_MAX
+NODE_WINDOW = WINDOW_MAX  # the cost that fills the node's pool, whatever its size in bytes
 
-# Lanes. They are plain numbers because looking up an enum member costs as much as a call.
-BULK, SMALL, INTERNAL, RENEWAL, FINISHING = range(5)
-ALLOWANCES = (0, 64, 512, 16_384, math.inf)
+ALLOWANCES = (0, 0, 64, 512, 16_384, math.inf)
 """The cost that each lane may queue when the windows are full. Locks and their limits bound the finishing steps.
 
 INTERNAL is for what only nodes send: the Prepares of admitted commits, and the sweeps of ended leases. Refusing one
@@ -43,27 +40,37 @@ def lane_of(traits: Traits, cost: int, size: int) -> int:
 
 
 class Backlog:
-    __slots__ = ("_lanes", "_node", "admission", "bytes", "cost", "keyspace")
+    __slots__ = ("_lanes", "_node", "_unit", "admission", "bytes", "cost", "keyspace")
 
-    def __init__(self, node: Shares) -> None:
+    def __init__(self, node: Pool) -> None:
         self._node = node
+        self._unit = node.total // NODE_WINDOW  # bytes charged for each unit of cost
         self._lanes = [0] * len(ALLOWANCES)
         self.admission = Admission()
         self.cost = 0
         self.bytes = 0
         self.keyspace = -1  # the keyspace that it counts towards; -1 = none
 
+    @property
+    def charge(self) -> int:
+        """What a leader holds of the node's pool."""
+        return self.bytes + self.cost * self._unit
+
     def count_towards(self, keyspace: int) -> None:
         if self.keyspace >= 0:
-            self._node.add(self.keyspace, -self.cost)
+            self._node.add(self.keyspace, -self.charge)
         self.keyspace = keyspace
         if keyspace >= 0:
-            self._node.add(keyspace, self.cost)
+            self._node.add(keyspace, self.charge)
 
     def admits(self, lane: int) -> bool:
         if self.admission.admits(self.cost) and self.bytes < STAGED_BYTES_MAX and self._node.allows(self.keyspace):
             return True
         return self._lanes[lane] < ALLOWANCES[lane]
+
+    def count_refusal(self) -> None:
+        """The pool counts it only if it is the cause."""
+        self._node.admit(self.keyspace)
 
     def add(self, lane: int, cost: int, size: int) -> None:
         """Negative amounts remove a request."""
@@ -71,4 +78,4 @@ class Backlog:
         self.cost += cost
         self.bytes += size
         if self.keyspace >= 0:
-            self._node.add(self.keyspace, cost)
+            self._node.add(self.keyspace, size + cost * self._unit)

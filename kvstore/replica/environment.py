@@ -23,11 +23,11 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import NodeHealth
 from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import BULK
 from kvstore.base.shards import Route
-from kvstore.base.shares import Shares
 from kvstore.base.versions import ClusterVersion
-from kvstore.replica.backlog import BULK, NODE_WINDOW
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.slow_requests import SlowLog
 from kvstore.replica.timer_queue import TimerPool
@@ -156,17 +156,18 @@ class Environment:
     apply_until: float = 0.0  # end of this iteration's time, by `clock.perf`
     large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
-    backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
     _routes: RouteTable | None = field(default=None, init=False)
     _sweeper: Sweeper | None = field(default=None, init=False)
+    memory: Memory = field(init=False)
     long_work: LongWork = field(init=False)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)
     disk_health: DiskHealth = field(init=False)
 
     def __post_init__(self) -> None:
+        self.memory = Memory(self.config.memory_bytes)
         self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock, host=self.config.labels.get("host", ""))

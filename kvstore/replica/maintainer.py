@@ -11,8 +11,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MEMTABLE_BYTES_MAX, MIB
+from kvstore.base.pool import FINISHING
 from kvstore.base.versions import ClusterVersion, Feature
-from kvstore.replica.backlog import FINISHING
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest

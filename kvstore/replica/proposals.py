@@ -19,9 +19,10 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
+from kvstore.base.memory import Memory
+from kvstore.base.pool import Pool
 from kvstore.base.shards import Route
-from kvstore.base.shares import Shares
-from kvstore.replica.backlog import NODE_WINDOW, Backlog
+from kvstore.replica.backlog import Backlog
 from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
 from kvstore.state.command import AdminCommand, Command, encode_payload
 from kvstore.wire.stream import Refused
@@ -54,8 +55,8 @@ class Proposals:
 
     __slots__ = ("_term", "backlog", "proposed", "shed", "staged", "staged_bytes")
 
-    def __init__(self, node: Shares | None = None) -> None:
-        self.backlog = Backlog(node or Shares(NODE_WINDOW))  # of both queues
+    def __init__(self, node: Pool | None = None) -> None:
+        self.backlog = Backlog(node or Memory().writes)  # of both queues
         self.staged: list[WriteRequest] = []
         self.staged_bytes = 0
         self.proposed: deque[ProposedEntry] = deque()

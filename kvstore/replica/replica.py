@@ -26,13 +26,14 @@ from kvstore.base.limits import (
     OUTCOMES_AHEAD_MAX,
     WITNESS_LOG_BYTES_MAX,
 )
+from kvstore.base.pool import RENEWAL
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
-from kvstore.replica.backlog import RENEWAL, lane_of
+from kvstore.replica.backlog import lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
@@ -97,7 +98,7 @@ class Replica:
         self.log = log
         self.state = state
         self.environment = environment
-        self.proposals = Proposals(environment.backlog)
+        self.proposals = Proposals(environment.memory.writes)
         self.maintainer = Maintainer(self.proposals, environment)
         self.lock_waits = LockWaits(self.proposals, environment)
         self.splits = SplitHints()
@@ -345,6 +346,7 @@ class Replica:
         if lane < RENEWAL and environment.memtable_is_full(lane):
             return refusal(frame_id, Code.OVERLOADED, "too many writes are waiting to be flushed")
         if not self.proposals.backlog.admits(lane):
+            self.proposals.backlog.count_refusal()
             return refusal(frame_id, Code.OVERLOADED, "too many writes are queued")
         return None
 

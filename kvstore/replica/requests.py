@@ -14,9 +14,9 @@ from dataclasses import dataclass
 import msgspec
 
 from kvstore.base.errors import CODES, Code
+from kvstore.base.pool import BULK
 from kvstore.base.shards import Route
 from kvstore.operations import ReadOperation
-from kvstore.replica.backlog import BULK
 from kvstore.state.command import AdminCommand, Command, DecodedWrite, Write
 from kvstore.wire.stream import Refused, Results
 

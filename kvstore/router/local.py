@@ -8,6 +8,7 @@ from kvstore.base.errors import (
     DamagedRecord,
 )
 from kvstore.base.limits import FRAME_OPERATIONS_MAX
+from kvstore.base.pool import BULK
 from kvstore.base.shards import keyspace_prefix
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
@@ -16,7 +17,7 @@ from kvstore.operations import (
 )
 from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
-from kvstore.replica.backlog import BULK, lane_of
+from kvstore.replica.backlog import lane_of
 from kvstore.replica.direct_reads import refuse_damaged
 from kvstore.replica.footprints import read_footprints
 from kvstore.replica.replica import Replica
@@ -88,6 +89,7 @@ def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:
     cost = count = min(ops.array_length(frame.operations), FRAME_OPERATIONS_MAX)  # the header has not been validated
     if writes:
         metrics.proposals_dropped += count
+        backlog.count_refusal()
         cost = max(count, size * backlog.cost // max(1, backlog.bytes))  # an estimate: it resembles the queued ones
     metrics.keyspace_shed[replica.state.descriptor.keyspace] += cost
     return refusal(frame.id, Code.OVERLOADED, f"too many {'writes' if writes else 'reads'} are queued")

@@ -13,42 +13,39 @@ import asyncio
 import msgspec
 
 from kvstore.base.errors import Code, KVError, Unavailable
-from kvstore.base.limits import MIB, Limits
-from kvstore.operations.codec import first_priority
+from kvstore.base.limits import KIB, Limits
+from kvstore.base.pool import Hold, Pool
+from kvstore.operations.codec import first_traits
+from kvstore.replica.backlog import lane_of
 from kvstore.replica.requests import ReplyTo, refusal
-from kvstore.router.forward import FRAMES_MAX, Forwarder, while_moving
+from kvstore.router.forward import Forwarder, while_moving
 from kvstore.router.shard_map import ShardMap
 from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
 
-BYTES_MAX = 64 * MIB  # of frames in flight, over all clients
-RENEWAL_BYTES_MAX = 16 * MIB  # on top of that
+FRAME_BYTES = 6 * KIB  # charged for a frame's task and timers
 LEADER_CHECK_SECONDS = 0.05
 ATTEMPT_MS_MAX = 2_000  # leaves the client time to try another node if this one is cut off from the leader
 
 
 class Relay:
-    def __init__(self, shard_map: ShardMap, forwarder: Forwarder, limits: Limits) -> None:
+    def __init__(self, shard_map: ShardMap, forwarder: Forwarder, limits: Limits, pool: Pool) -> None:
         self._map = shard_map
         self._forwarder = forwarder
         self._limits = limits
-        self._frames = 0
-        self._bytes = 0
+        self._pool = pool
 
     def send(self, address: str, frame: Mutate | Read, reply: ReplyTo) -> None:
         """Calls `reply` once, unless this node stops first."""
         size = len(frame.operations) + len(frame.principal.encode()) + FRAME_ENVELOPE_BYTES
-        priority = first_priority(frame.operations)
-        bytes_max = BYTES_MAX + (RENEWAL_BYTES_MAX if priority else 0)
+        route, lane = self._map.get(frame.shard), lane_of(first_traits(frame.operations), 1, size)
         if size > self._limits.request_bytes_max:  # the leader would close a connection that other clients share
             reply(refusal(frame.id, Code.TOO_LARGE, "the frame is too large to forward"))
-        elif self._frames >= FRAMES_MAX[priority] or self._bytes >= bytes_max:
+        elif (hold := self._pool.take(route and route.keyspace, FRAME_BYTES + 2 * size, lane)) is None:
             reply(refusal(frame.id, Code.OVERLOADED, "too many requests are being forwarded"))
         else:
-            self._frames += 1
-            self._bytes += size
-            self._forwarder.tasks.spawn(self._relay(address, frame, reply, size))
+            self._forwarder.tasks.spawn(self._relay(address, frame, reply, hold))
 
-    async def _relay(self, address: str, frame: Mutate | Read, reply: ReplyTo, size: int) -> None:
+    async def _relay(self, address: str, frame: Mutate | Read, reply: ReplyTo, hold: Hold) -> None:
         try:
             answer = await self._ask(address, frame)
         except Unavailable as error:
@@ -59,8 +56,7 @@ class Relay:
         except KVError as error:
             answer = refusal(frame.id, error.code, error.message, definite=error.definite)
         finally:
-            self._frames -= 1
-            self._bytes -= size
+            hold.release()
         if isinstance(answer, Refused) and answer.code == Code.TIMEOUT:  # makes the client try other nodes, too
             answer = self._redirect(frame, f"the leader at {address} did not answer", definite=answer.definite)
         answer.id = frame.id

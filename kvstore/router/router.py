@@ -76,7 +76,7 @@ class ShardRouter:
         self._map = shard_map
         self._forwarder = forwarder
         forwarder.leader_of = self._leader_address
-        self._relay = Relay(shard_map, forwarder, self._limits)
+        self._relay = Relay(shard_map, forwarder, self._limits, environment.memory.requests)
         self._followers = FollowerReads(environment, forwarder, self.ask_here)
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)

@@ -2,7 +2,7 @@
 
 Invariant: a handler sees only admitted operations that are alone in their frame, and never a peer's. What it sends to
            a shard is therefore not intercepted again.
-Invariant: renewals are limited apart from other calls, and a commit that is already decided is never refused.
+Invariant: renewals have the pools' reserves, and a commit that is already decided is never refused.
 """
 
 from __future__ import annotations
@@ -12,19 +12,21 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvstore.base.errors import Code, KVError, Overloaded, Retry, Timeout, Unavailable
-from kvstore.base.limits import DEADLINE_MS_MAX, MIB
-from kvstore.base.shares import Shares
+from kvstore.base.limits import DEADLINE_MS_MAX, KIB
+from kvstore.base.pool import BULK, RENEWAL, Hold, Pool
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
-from kvstore.operations.traits import Priority, cost, priority
+from kvstore.operations.traits import TRAITS, cost
 from kvstore.operations.two_phase import Committed
+from kvstore.replica.backlog import lane_of
 from kvstore.replica.requests import ReplyTo
 from kvstore.service.authenticator import Caller
 from kvstore.service.shards import Shards
 from kvstore.wire.stream import Mutate, Read, Refused, Results
 
 CALLS_MAX = 1_024  # in progress on one node, and as many renewals
-CALL_BYTES_MAX = 64 * MIB
+CALL_BYTES = 8 * KIB  # charged for a call's tasks
+COPIES = 3  # of its operations: as they came, decoded, and as the parts for each shard
 ATOMIC = frozenset({Txn, Batch})
 SHED = "this node is coordinating too many requests that span shards"
 
@@ -39,26 +41,15 @@ class Call:
     def timeout_ms(self) -> int:
         return max(1, min(self.frame.timeout_ms, DEADLINE_MS_MAX))
 
+    @property
+    def size(self) -> int:
+        return CALL_BYTES + COPIES * len(self.frame.operations)
+
 
 Handler = Callable[[Call, Any], Awaitable[Result]]
 """Takes the call and its operation. Returns or raises KVError within the call's timeout."""
 Needed = Callable[[int, Any], bool]
 """Takes the keyspace and the operation. False sends the operation to its shard as usual."""
-
-
-class _Allowance:
-    """The calls in progress, and their size."""
-
-    def __init__(self) -> None:
-        self.calls = Shares(CALLS_MAX)
-        self.bytes = Shares(CALL_BYTES_MAX)
-
-    def has_room(self, keyspace: int) -> bool:
-        return self.calls.allows(keyspace) and self.bytes.allows(keyspace, 0)
-
-    def count(self, call: Call, change: int) -> None:
-        self.calls.add(call.keyspace, change)
-        self.bytes.add(call.keyspace, change * len(call.frame.operations))
 
 
 class Handlers:
@@ -68,8 +59,8 @@ class Handlers:
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._by_type: dict[type, tuple[Handler, Needed | None]] = {}
-        self._ordinary = _Allowance()
-        self._renewals = _Allowance()
+        self._calls = Pool(CALLS_MAX, reserve=CALLS_MAX)
+        self._requests = shards.environment.memory.requests
 
     def add(self, kind: type, handler: Handler, *, when: Needed | None = None) -> None:
         self._by_type[kind] = handler, when
@@ -86,9 +77,10 @@ class Handlers:
             self._shards.router.require(Feature.HISTORY)
             return [await self._by_type[type(operation)][0](call, operation)]
 
-        allowance = self._renewals if priority((operation,)) is Priority.RENEWAL else self._ordinary
-        if allowance.has_room(call.keyspace):
-            self._start(call, work, reply, allowance)
+        lane = lane_of(TRAITS[type(operation)], 1, len(call.frame.operations))
+        calls = self._calls.admit(call.keyspace, 1, lane if lane >= RENEWAL else BULK)
+        if calls is not None and (requests := self._requests.admit(call.keyspace, call.size, lane)) is not None:
+            self._start(call, work, reply, calls, requests)
         else:
             metrics = self._shards.environment.metrics
             metrics.keyspace_shed[call.keyspace] += cost((operation,), len(call.frame.operations))
@@ -112,7 +104,7 @@ class Handlers:
                 final.definite = False  # the frame was applied
             reply(final)
 
-        return self._start(call, work, completed, self._ordinary)
+        return self._start(call, work, completed, self._calls, self._requests)
 
     def _explained(self, call: Call, operations: Sequence[Mutation], refused: Refused) -> Refused:
         """During an upgrade, no route will do for a batch or transaction that spans shards."""
@@ -126,9 +118,9 @@ class Handlers:
         return refused
 
     def _start(
-        self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo, allowance: _Allowance
+        self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo, calls: Pool, requests: Pool
     ) -> None:
-        allowance.count(call, 1)
+        slot, memory = Hold(calls, call.keyspace, 1), Hold(requests, call.keyspace, call.size)
         answer: Results | Refused = _refused(call, Timeout("the node stopped; the outcome is unknown"))
 
         async def run() -> None:
@@ -139,7 +131,8 @@ class Handlers:
                 answer = _refused(call, error)
 
         def finish(_: object) -> None:
-            allowance.count(call, -1)
+            slot.release()
+            memory.release()
             answer.stamp = self._shards.stamp_ms(call.frame.shard)
             reply(answer)
 

@@ -72,8 +72,8 @@ class Pause:
         for runner in self.runners:
             for connection in cast(BoundedServer, runner.server).state.connections:
                 self._hold(connection.transport)
-        if self._etcd is not None and self._etcd.pool is not None:
-            for http2 in self._etcd.pool.connections:
+        if self._etcd is not None and self._etcd.http2 is not None:
+            for http2 in self._etcd.http2.connections:
                 self._hold(http2.transport)
 
     def _hold(self, transport: asyncio.Transport) -> None:

@@ -20,6 +20,7 @@ from aiohttp import web
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.api.stream.session import StreamSession
+from kvstore.base.pool import Pool
 from kvstore.operations import Found
 from kvstore.testing.polling import until
 from tests.api.conftest import Serve, Served, read_to_end
@@ -198,20 +199,20 @@ async def test_a_body_that_dribbles_is_given_up(start: Serve) -> None:
 
 
 async def test_unfinished_bodies_have_a_budget(start: Serve) -> None:
-    bodies = BodyReader(bytes_total_max=1_000_000)
+    bodies = BodyReader(pool := Pool(1_000_000))
     api: Served = await start(bodies=bodies)
     writers = []
     for _ in range(2):
         _, writer = await asyncio.open_connection("127.0.0.1", api.port)
         writer.write(HEAD + b"Content-Length: 400000\r\n\r\nx")
         writers.append(writer)
-    await until(lambda: bodies.reserved_bytes == 800_000)
+    await until(lambda: pool.used == 800_000)
     answer = await api.raw(HEAD + b"Content-Length: 400000\r\n\r\nx")
     assert answer.startswith(b"HTTP/1.1 429")
     await others_are_served(api)  # small bodies need no reservation
     for writer in writers:
         writer.transport.abort()
-    await until(lambda: bodies.reserved_bytes == 0)
+    await until(lambda: pool.used == 0)
 
 
 async def test_a_reader_that_stops_is_cut_off(start: Serve) -> None:

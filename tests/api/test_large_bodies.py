@@ -14,7 +14,7 @@ from kvstore.api.rest.txn import decode_batch, decode_txn
 from kvstore.base.errors import ShareExceeded, TooLarge
 from kvstore.base.limits import MIB, SLICE_SECONDS, Limits
 from kvstore.base.long_work import LongWork, finish
-from kvstore.base.shares import Shares
+from kvstore.base.pool import Pool
 
 CODECS = {"application/json": msgspec.json.encode, "application/msgpack": msgspec.msgpack.encode}
 
@@ -63,7 +63,7 @@ async def test_other_work_runs_while_the_largest_document_is_parsed(decode, docu
 
 
 async def test_bodies_that_wait_to_be_parsed_leave_room_for_other_keyspaces():
-    bodies, work, shed = BodyReader(bytes_total_max=8 * MIB), LongWork(), []
+    bodies, work, shed = BodyReader(pool := Pool(8 * MIB)), LongWork(), []
     bodies.count_shed = lambda keyspace, cost: shed.append(keyspace)
 
     def parse(keyspace):
@@ -72,16 +72,4 @@ async def test_bodies_that_wait_to_be_parsed_leave_room_for_other_keyspaces():
 
     outcomes = await asyncio.gather(*map(parse, "aaaaaab"), return_exceptions=True)
     assert [isinstance(one, ShareExceeded) for one in outcomes] == [False] * 4 + [True] * 2 + [False]
-    assert (shed, bodies.reserved_bytes) == (["a", "a"], 0)
-
-
-@pytest.mark.parametrize(("ratio", "expected"), [(1, [50, 25, 13, 6]), (9, [90, 9, 1, 0])])
-def test_each_keyspace_leaves_a_part_of_what_is_free(ratio, expected):
-    shares, taken = Shares(100, ratio=ratio), [0] * 4
-    for keyspace in range(4):
-        while shares.allows(keyspace):
-            shares.add(keyspace, 1)
-            taken[keyspace] += 1
-    assert taken == expected
-    shares.add(0, -taken[0])
-    assert shares.allows(3)
+    assert (shed, pool.used) == (["a", "a"], 0)

@@ -58,12 +58,12 @@ def get(frame: int, *keys: bytes) -> Read:
 class Wire:
     """A session and both ends of its connection."""
 
-    def __init__(self, *, greet: bool = True) -> None:
+    def __init__(self, *, greet: bool = True, **options) -> None:
         self.router = FakeRouter()
         self.metrics = Metrics(node="n1", process=False)
         self.wakes = 0
         self.session = StreamSession(
-            self.router, limits=Limits(), metrics=self.metrics, node="n1", cluster="c", wake=self._wake
+            self.router, limits=Limits(), metrics=self.metrics, node="n1", cluster="c", wake=self._wake, **options
         )
         if greet:
             self.send(Hello(1, "test"))

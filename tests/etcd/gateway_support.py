@@ -6,6 +6,7 @@ import json
 from unittest.mock import Mock
 
 from kvstore.api.etcd import election, kv, lease, lock, watch
+from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.snapshot import Snapshots
 
@@ -25,7 +26,7 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
 
 
 def all_methods():
-    data = [method for module in (kv, watch, lock, election) for method in module.methods(Mock())]
+    data = [method for module in (kv, watch, lock, election) for method in module.methods(Batcher())]
     data += lease.methods(Mock(), Mock(), Mock())
     needs = ("backups", "pieces", "relay", "availability", "authenticator", "metrics", "folder")
     data += Snapshots(**dict.fromkeys(needs, Mock())).methods()

@@ -33,6 +33,9 @@ class EtcdCluster(ThreadedCluster):
     def __init__(self, nodes=3, **settings):
         super().__init__(nodes, **{"etcd_listen": ("127.0.0.1:0",), **settings})
 
+    def memory(self, name):
+        return self.nodes[name].host.environment.memory
+
     def wait_agreed(self):
         """Wait until the replicas of each shard have applied the same entries, with the same resulting revision."""
         deadline = time.monotonic() + START_SECONDS_MAX

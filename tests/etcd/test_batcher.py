@@ -10,6 +10,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
+from kvstore.base.pool import Pool
 from kvstore.operations import Get, Put
 from kvstore.operations.etcd import NestedTxn, Range, Update
 from kvstore.operations.leases import RenewLease
@@ -118,12 +119,11 @@ async def test_operations_beyond_the_result_budget_are_retried_until_the_deadlin
     assert 10 < len(service.calls) <= 50
 
 
-def test_a_busy_keyspace_leaves_room_for_others_and_recovers(monkeypatch):
-    monkeypatch.setattr(batching, "PENDING_BYTES_MAX", 8_000_000)
-
+def test_a_busy_keyspace_leaves_room_for_others_and_recovers():
     @simulated
     async def run():
         service, batcher = Service(), Batcher()
+        batcher.memory.requests = Pool(8_000_000)
         for _ in range(2):
             busy = put_all(batcher, service.call(), value=bytes(400_000))
             assert await outcomes(put_all(batcher, service.call(keyspace="other"), [b"k"])) == [b"k"]
@@ -178,10 +178,9 @@ async def test_an_error_from_converting_a_result_fails_only_its_request():
 
 
 @simulated
-async def test_renewals_have_their_own_calls_and_their_own_bounded_allowance(monkeypatch):
-    monkeypatch.setattr(batching, "PENDING_BYTES_MAX", 20 * batching.REQUEST_OVERHEAD_BYTES)
-    monkeypatch.setattr(batching, "PENDING_RENEWALS_MAX", 6)
-    service, batcher = Service(), Batcher()
+async def test_renewals_have_their_own_calls_and_their_own_bounded_allowance():
+    service, batcher, one = Service(), Batcher(), batching.REQUEST_OVERHEAD_BYTES
+    batcher.memory.requests = Pool(11 * one, reserve=6 * one)
     puts = put_all(batcher, service.call())
     renewals = [batcher.write(service.call(), RenewLease(0, lease)) for lease in range(1, 6)]
     assert (await outcomes(puts))[10:] == [errors.TOO_MANY_REQUESTS] * 10

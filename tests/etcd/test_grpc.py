@@ -16,9 +16,10 @@ from kvstore.api.etcd.traffic import MethodCounts
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport import http2
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
-from kvstore.base.limits import KIB, MIB
+from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.testing.polling import until
 
 
@@ -38,13 +39,16 @@ class Server:
     def __init__(self):
         self.clients, self.waiting, self.fatal = [], [], []
         self.metrics = Metrics(node="n", process=False)
-        self.pool = http2.Http2Pool(self.metrics, self.clients.remove)
+        self.pool = Pool(GIB)
+        self.http2 = http2.Http2Server(self.metrics, self.pool, self.clients.remove)
         unary = {"/echo": self.echo, "/wait": self.wait, "/large": self.large, "/fail": self.fail}
         streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}
         methods |= {path: Method(path, (), pb.PutRequest, streaming=one) for path, one in streaming.items()}
         work, self.shed = LongWork(), []
-        call = SimpleNamespace(slices=lambda: work.slices(1), shed=lambda: self.shed.append(1), counts=MethodCounts())
+        self.call = call = SimpleNamespace(
+            keyspace="etcd", slices=lambda: work.slices(1), shed=lambda: self.shed.append(1), counts=MethodCounts()
+        )
         endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: call)
         self.grpc = GrpcServer(endpoint, self.metrics, self.fatal.append)
 
@@ -83,7 +87,7 @@ class Client(asyncio.Transport):
         self.output, self.events, self.ended = [], [], {}
         self.headers, self.bodies = defaultdict(dict), defaultdict(bytearray)
         self.closed = self.paused = False
-        self.protocol = http2.Http2Connection(server.pool, self, server.grpc.accept)
+        self.protocol = http2.Http2Connection(server.http2, self, server.grpc.accept)
         self.protocol.connection_made(self)
 
     def write(self, data):
@@ -158,9 +162,9 @@ class Client(asyncio.Transport):
 async def server(caplog):
     server = Server()
     yield server
-    await server.pool.close()
+    await server.http2.close()
     await server.grpc.close()
-    assert (server.pool.bytes, server.clients, server.fatal) == (0, [], [])
+    assert (server.pool.used, server.clients, server.fatal) == (0, [], [])
     assert all(one.done() for one in server.waiting)
     assert not [one for one in caplog.get_records("call") if one.levelname == "ERROR"]
 
@@ -202,7 +206,7 @@ async def test_statuses(server, path):
     ]:
         stream = client.start(path, body, **metadata)
         await client.settle()
-        assert (client.status(stream), server.pool.bytes) == (status, 0), (body[:20], metadata)
+        assert (client.status(stream), server.pool.used) == (status, 0), (body[:20], metadata)
 
 
 @pytest.mark.parametrize("authority", ["http://127.0.0.1:2379", "#initially=[" + "host:2379;" * 30 + "]"], ids=len)
@@ -247,14 +251,14 @@ async def test_a_handler_that_does_not_receive_blocks_only_its_stream(server):
     other = client.start("/chat", message(KIB) * 1_000)
     await client.until(lambda: other in client.ended)
     assert client.bodies[other] == message(KIB) * 1_000
-    assert server.pool.bytes < 100 * KIB
+    assert server.pool.used < 100 * KIB
 
 
 async def test_a_slow_reader_holds_back_the_handler(server):
     client = Client(server)
     stream = client.start("/flood")
     await client.push()
-    assert 0 < server.pool.bytes < 2 * http2.SEND_QUEUE_BYTES
+    assert 0 < server.pool.used < 2 * http2.SEND_QUEUE_BYTES
     await client.settle()
     assert len(client.bodies[stream]) == 200 * len(message(10_000))
 
@@ -270,15 +274,15 @@ async def test_large_requests_wait_for_each_other(server, monkeypatch):
 
 async def test_unread_responses_are_bounded_per_connection_and_node(server, monkeypatch):
     monkeypatch.setattr(http2, "CONNECTION_BYTES_MAX", 4 * MIB)
-    monkeypatch.setattr(http2, "NODE_BYTES_MAX", 10 * MIB)
+    server.pool.total = 10 * MIB
     modest = Client(server)
     for _ in range(6):
         client = Client(server)
         for _ in range(10):
             client.start("/large")
         await client.push()
-        assert 3 * MIB < max(one.recorded for one in server.pool.connections) <= 5 * MIB
-        assert server.pool.bytes <= 10 * MIB
+        assert 3 * MIB < max(one.charged.amount for one in server.http2.connections) <= 5 * MIB
+        assert server.pool.used <= 10 * MIB
     assert server.metrics.etcd_connections_dropped
     stream = modest.start("/large")
     await modest.settle()
@@ -292,7 +296,7 @@ async def test_streams_that_get_no_response_are_charged_to_the_node(server):
         client.start("/wait")
     await client.push()
     assert not client.output
-    assert server.pool.bytes == 50 * http2.STREAM_BYTES
+    assert server.pool.used == 50 * http2.STREAM_BYTES
 
 
 async def test_a_failure_while_flushing_ends_only_its_connection(server, monkeypatch, caplog):
@@ -385,5 +389,5 @@ async def test_fuzzed_connections_leave_nothing_behind(server):
         await client.push(bytes(data[cut:]))
         client.close()
         await client.push(b"")
-        assert (client.protocol.held, server.pool.bytes, server.grpc.running) == (0, 0, set())
+        assert (client.protocol.held, server.pool.used, server.grpc.running) == (0, 0, set())
     assert {"OK", "INTERNAL", "CANCELLED"} <= {code for _, code in server.metrics.etcd_requests}

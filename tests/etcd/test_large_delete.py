@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvstore.api.etcd import deletes, ranges
+from kvstore.api.etcd import deletes
 from kvstore.base.key_ranges import prefix_end
 from kvstore.host import upkeep
 from kvstore.node.components import NodeStores
@@ -89,7 +89,7 @@ def test_previous_values_are_served_up_to_the_response_limit(etcd, etcd_cluster,
     keys, _ = fill(etcd, prefix)
     before = etcd.call("Range", **keys).kvs
     with monkeypatch.context() as patch:
-        patch.setattr(ranges, "RESPONSE_BYTES_MAX", 10_000)
+        patch.setattr(etcd_cluster.memory("n1"), "response_bytes_max", 10_000)
         with pytest.raises(Refused, match="the response exceeds"):
             etcd.call("DeleteRange", **keys, prev_kv=True)
     with GatewayClient(etcd_cluster.etcd_address("n2")) as gateway:

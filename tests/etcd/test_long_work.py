@@ -15,7 +15,7 @@ from kvstore.api.etcd.transport import gateway, gateway_json, http2
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.base import long_work
 from kvstore.base.limits import KIB, MIB
-from kvstore.base.shares import Shares
+from kvstore.base.pool import Pool
 from kvstore.operations import Put
 from kvstore.operations.etcd import KeyValue, Range
 from kvstore.state import conditional, etcd_reads
@@ -114,8 +114,8 @@ def test_the_gateway_streams_large_responses_within_its_allowance(etcd_cluster, 
         with client.post("Range", **everything) as response:
             assert response.chunked
             assert json.load(response) == to_json(etcd.call("Range", **everything))
-        allows = Shares.allows
-        monkeypatch.setattr(Shares, "allows", lambda *a: (len(a) < 3 or a[2] < gateway.WHOLE_BYTES) and allows(*a))
+        take = Pool.take
+        monkeypatch.setattr(Pool, "take", lambda *a: take(*a) if len(a) < 3 or a[2] < gateway.WHOLE_BYTES else None)
         with pytest.raises(Refused) as dropped:
             client.call("Range", **everything)
         assert dropped.value.code == Status.UNAVAILABLE

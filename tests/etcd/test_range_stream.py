@@ -31,7 +31,7 @@ def merged(chunks):
 
 
 @pytest.mark.slow
-def test_chunks_merge_to_the_response_of_range(etcd, prefix, monkeypatch):
+def test_chunks_merge_to_the_response_of_range(etcd_cluster, etcd, prefix, monkeypatch):
     for start in range(500, -1, -100):
         puts = [{"request_put": {"key": prefix + b"%03d" % n, "value": b"%d" % -n}} for n in range(start, start + 100)]
         revision = etcd.call("Txn", success=puts).header.revision
@@ -44,7 +44,7 @@ def test_chunks_merge_to_the_response_of_range(etcd, prefix, monkeypatch):
         assert merged(chunks_of(etcd, **request)) == etcd.call("Range", **request), request
     assert len(chunks_of(etcd, **whole, limit=10)) == 1
 
-    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(etcd_cluster.memory("n1"), "response_bytes_max", 10_000)
     with pytest.raises(Refused, match="the response exceeds"):
         etcd.call("Range", **whole)
     assert [len(one.kvs) for one in chunks_of(etcd, **whole)] == [256, 256, 88]

@@ -12,6 +12,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.kv_requests import SORT_TARGETS
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.long_work import LongWork
+from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN, Memory
 from kvstore.operations.etcd import KeyValue, Range, Ranged
 from kvstore.operations.etcd_selection import select
 
@@ -24,7 +25,8 @@ def call_in(keyspace):
 class Shard:
     """Takes the place of the batcher."""
 
-    def __init__(self, *, step=7):
+    def __init__(self, *, step=7, budget=BUDGET_BYTES_DEFAULT):
+        self.memory = Memory(budget)
         self.rng = rng = random.Random(1)
         self.versions = [[KeyValue(b"%03d" % n, rng.randbytes(1), *rng.choices(range(1, 9), k=3)) for n in range(100)]]
         self.step = step
@@ -120,20 +122,41 @@ async def test_large_responses_are_bounded_in_size_and_number():
             await asyncio.sleep(seconds)
 
     with pytest.raises(RpcError, match="read in pages"):
-        await build(ranges.RESPONSE_BYTES_MAX + 1, 0)
+        await build(shard.memory.response_bytes_max + 1, 0)
     large, long = ranges.LARGE_BYTES + 1, 2.9 * ranges.WAIT_SECONDS_MAX
-    holders = asyncio.gather(*[build(large, long) for _ in range(ranges.KEYSPACE_LARGE_RESPONSES_MAX)])
+    holders = asyncio.gather(*[build(large, long) for _ in range(2)])
     assert (await shard.whole(Range(0, b"", b""))).count == 100
     await build(large, 0, "other")
     with pytest.raises(RpcError, match="too many requests"):
         await build(large, 0)
-    others = ranges.LARGE_RESPONSES_MAX - ranges.KEYSPACE_LARGE_RESPONSES_MAX
+    others = ranges.LARGE_RESPONSES_MAX - 2
     holders = asyncio.gather(holders, *[build(large, long, f"other{number}") for number in range(others)])
     await asyncio.sleep(0)
     with pytest.raises(RpcError, match="too many requests"):
         await build(large, 0, "last")
     await build(large, 0)
     await holders
+
+
+@simulated
+async def test_the_largest_response_completes_alone_and_unread_ones_shed_large_ones_only():
+    shard, call = Shard(budget=BUDGET_BYTES_MIN), call_in("etcd")
+    pool = shard.memory.responses
+
+    async def build(size):
+        async with shard.reader.budget(call, serializable=False) as budget:
+            for used in (*range(0, size, 500_000), size):
+                await budget.resize(used)
+            return pool.used
+
+    assert await build(shard.memory.response_bytes_max) == shard.memory.response_bytes_max
+    with pytest.raises(RpcError, match=r"exceeds 1\d MiB.*--memory"):
+        await build(shard.memory.response_bytes_max + 1)
+    with pool.take("etcd", pool.total // 2):
+        with pytest.raises(RpcError, match="too many requests"):
+            await build(1_000_000)
+        assert await build(100_000) == pool.total // 2 + 100_000
+    assert (pool.used, pool.shed) == (0, 1)
 
 
 @simulated

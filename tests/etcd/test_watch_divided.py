@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.api.etcd import watch_divided, watch_events
+from kvstore.base import limits
 from kvstore.operations import Put
 from kvstore.operations.etcd import CompactTo, NestedTxn, Remove
 from kvstore.service.watch.source import Source
@@ -141,7 +142,7 @@ def test_nothing_comes_between_fragments(compact):
 
 
 def test_a_response_over_the_limit_ends_only_its_watch_as_compacted(monkeypatch):
-    monkeypatch.setattr(watch_divided, "WHOLE_BYTES_MAX", 2_000)
+    monkeypatch.setattr(limits, "ETCD_EVENTS_BYTES_MAX", 2_000)
 
     async def scenario(world):
         await create_keyspace(world)
@@ -162,8 +163,7 @@ def test_a_response_over_the_limit_ends_only_its_watch_as_compacted(monkeypatch)
 
 
 def test_unread_responses_share_a_budget(monkeypatch):
-    monkeypatch.setattr(watch_divided, "WHOLE_BYTES_MAX", 10_000)
-    monkeypatch.setattr(watch_divided, "HELD_BYTES_MAX", 30_000)
+    monkeypatch.setattr(limits, "ETCD_EVENTS_BYTES_MAX", 10_000)
 
     class Unread(Client):
         def send(self, response):
@@ -174,6 +174,7 @@ def test_unread_responses_share_a_budget(monkeypatch):
     async def scenario(world):
         await create_keyspace(world)
         first = Unread(world, "n1")
+        first.batcher.memory.responses.total = 30_000
         clients = [first, *(Unread(world, "n1", method=first.method) for _ in range(4))]
         await fill(first)
         for client in clients:

@@ -8,13 +8,13 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MIB
-from kvstore.base.shares import Shares
+from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
 from kvstore.operations import Batch, Cas, Delete, DeleteRange, Put, encode
 from kvstore.operations.leases import DeleteLeased, GrantLease, RenewLease
 from kvstore.operations.two_phase import Forget
 from kvstore.replica import backlog as backlog_module
 from kvstore.replica.admission import WINDOW_FIRST
-from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog
+from kvstore.replica.backlog import ALLOWANCES, NODE_WINDOW, Backlog
 from kvstore.replica.environment import KeyspaceSettings
 from kvstore.router.local import overloaded
 from kvstore.state.history import Settings
@@ -52,7 +52,7 @@ async def test_concurrent_batches_get_an_entry_each_and_the_excess_is_shed():
         metrics, keyspace = leader.environment.metrics, leader.replica.state.descriptor.keyspace
         assert metrics.keyspace_cost[keyspace] >= 1_000 * (30 - shed)
         assert metrics.keyspace_shed[keyspace] >= 900 * shed
-        assert leader.environment.backlog.used == 0
+        assert leader.environment.memory.writes.used == 0
 
 
 @simulated
@@ -118,16 +118,16 @@ async def test_a_shard_without_a_quorum_takes_no_room_from_others():
         leader = await world.leader()
         world.isolate(leader)
         write = leader.mutate(batch())
-        assert leader.environment.backlog.used >= 1_000
+        assert leader.environment.memory.writes.used >= 1_000
         await world.until(lambda: not leader.replica.is_leader)
         await asyncio.sleep(0.1)
         assert leader.replica.proposals.backlog.cost >= 1_000
-        assert leader.environment.backlog.used == 0
+        assert leader.environment.memory.writes.used == 0
         await write
 
 
 def test_a_keyspace_of_many_shards_leaves_room_on_the_node():
-    node = Shares(NODE_WINDOW)
+    node = Pool(NODE_WINDOW)
 
     def fill(keyspace):
         before = node.used

@@ -12,6 +12,7 @@ import msgspec
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code, Timeout, Unavailable
 from kvstore.base.limits import MIB, Limits
+from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
 from kvstore.operations import Put, encode
 from kvstore.operations.leases import RenewLease
 from kvstore.replica.requests import answered
@@ -32,7 +33,9 @@ async def outcome(address: str, *, leader: str | None, size: int = 1) -> tuple[i
     """The refusal's code, whether it is definite, and how many milliseconds it took."""
     loop = asyncio.get_running_loop()
     began = loop.time()
-    relay = Relay(Mock(get=lambda shard: Mock(address=leader)), FailingForwarder(), Limits())
+    relay = Relay(
+        Mock(get=lambda shard: Mock(address=leader)), FailingForwarder(), Limits(), Memory(BUDGET_BYTES_MIN).requests
+    )
     frame = Mutate(7, 2, 1, 60_000, bytes(16), 1, 1, msgspec.Raw(bytes(size)), forward=True)
     answer = await answered(partial(relay.send, address, frame))
     assert answer.id == 7
@@ -53,7 +56,7 @@ async def test_a_paused_leader_does_not_use_up_the_clients_deadline() -> None:
 
 @simulated
 async def test_a_relay_full_of_large_writes_still_takes_renewals() -> None:
-    relay = Relay(Mock(get=lambda shard: None), FailingForwarder(), Limits())
+    relay = Relay(Mock(get=lambda shard: None), FailingForwarder(), Limits(), Memory(BUDGET_BYTES_MIN).requests)
     put, renewal = (
         Mutate(7, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([operation])), forward=True)
         for operation in (Put(0, b"a", bytes(MIB)), RenewLease(0, 1))

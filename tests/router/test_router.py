@@ -31,6 +31,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.limits import Limits
+from kvstore.base.memory import Memory
 from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.core import HostCore
@@ -100,6 +101,7 @@ class Place:
             addresses[name] = NodeAddress(name, f"{name}:1")
         self.environment = SimpleNamespace(
             config=config,
+            memory=Memory(),
             node="n9",
             cluster_version=ClusterVersion(__version__),
             rng=random.Random(1),

@@ -14,6 +14,7 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Timeout, Unavailable
 from kvstore.base.limits import Limits
+from kvstore.base.memory import Memory
 from kvstore.router.forward import ANSWER_SECONDS, Forwarder, Link
 from kvstore.router.relay import Relay
 from kvstore.service.watch.retry import SILENCE_SECONDS, retrying
@@ -90,7 +91,7 @@ async def test_a_relayed_frame_may_use_the_whole_deadline_of_its_client():
     for timeout_ms, seconds, kind in ((30_000, REPLY_SECONDS, Results), (10_000, 10, Refused)):
         async with taking(seconds) as forwarder:
             answer = asyncio.get_running_loop().create_future()
-            relay = Relay(Mock(get=lambda shard: Mock(address="leader:1")), forwarder, Limits())
+            relay = Relay(Mock(get=lambda shard: Mock(address="leader:1")), forwarder, Limits(), Memory().requests)
             relay.send("leader:1", msgspec.structs.replace(FRAME, timeout_ms=timeout_ms), answer.set_result)
             assert type(await answer) is kind
 

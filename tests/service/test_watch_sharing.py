@@ -16,9 +16,9 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KIB, MIB, SLICE_SECONDS
 from kvstore.base.long_work import LongWork, finish
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token
-from kvstore.base.shares import Shares
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Change, Delta, Found, ReadChanges, encode
 from kvstore.service.authenticator import ANONYMOUS
@@ -44,9 +44,7 @@ class Reader:
 
     def __init__(self, feed, start, end):
         self.seen = []
-        self.watcher = Watcher(
-            stream.Watch(1, "k", start, end, credit=1 << 60), ANONYMOUS, self, feed.remove, Shares(1)
-        )
+        self.watcher = Watcher(stream.Watch(1, "k", start, end, credit=1 << 60), ANONYMOUS, self, feed.remove, Pool(1))
         self.began = feed.frontier.at(b"")
         self.watcher.position.advance(start, end, self.began)
         self.tracker = Tracker(encode_token(b"origin", self.watcher.position))
@@ -164,9 +162,9 @@ def test_a_busy_keyspace_or_a_huge_revision_displaces_no_recent_changes_of_other
 
 
 async def test_unread_changes_stay_within_the_share_and_other_readers_continue(monkeypatch):
-    monkeypatch.setattr(hub, "BUFFER_BYTES_MAX", 2 * MIB)
     take, sessions = StreamSession.take, {}
     async with secured() as api, api.stream("reader") as slow, api.stream("reader") as fast, asyncio.timeout(60):
+        api.cluster.nodes["n1"].host.environment.memory.watches.total = 2 * MIB
         monkeypatch.setattr(StreamSession, "take", lambda session: take(sessions.setdefault(session, session)))
         for socket in (slow, fast):
             await ask(socket, stream.Watch(1, "default", b"", b"", credit=1 << 60))

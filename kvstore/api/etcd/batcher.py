@@ -4,7 +4,7 @@ Invariant: only requests with the same keyspace and credentials share a call. A 
            divided until the refusal reaches only the requests that caused it.
 Invariant: a session serves one call at a time, and the router repeats that call across leader changes. A write is sent
            in another call only after a definite failure, so it is applied at most once.
-Invariant: renewals share neither a call nor an allowance with other requests, so they keep their priority.
+Invariant: renewals share no call with other requests, so they keep their priority.
 Invariant: reads of single keys share no call with reads of ranges, which wait for their turn in the shard.
 """
 
@@ -25,8 +25,17 @@ from kvstore.api.etcd.errors import rpc_error
 from kvstore.api.etcd.rpc import Call, Receiver, RpcError, Status
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
-from kvstore.base.limits import COST_BYTES, ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
-from kvstore.base.shares import Shares
+from kvstore.base.limits import (
+    COST_BYTES,
+    ENTRY_OPERATIONS_MAX,
+    FRAME_OPERATIONS_MAX,
+    KIB,
+    MIB,
+    SESSION_BYTES,
+    SMALL_BYTES,
+)
+from kvstore.base.memory import Memory
+from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
 from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
 from kvstore.router.attempts import error_of_failure
@@ -36,8 +45,6 @@ from kvstore.service.protocol import Resume
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
 BATCH_COST_MAX = ENTRY_OPERATIONS_MAX  # so is a more costly one
-PENDING_BYTES_MAX = 512 * MIB
-PENDING_RENEWALS_MAX = 131_072  # a keyspace gets half: one for each of 65,000 leases
 IDLE_SESSIONS_MAX = 256
 LEADER_WAIT_MS = 500  # how long a serializable read waits for the leader
 RETRY_SECONDS = 0.02
@@ -80,7 +87,7 @@ class _Batch(msgspec.Struct, eq=False):
     keyspace: str
     mode: _Mode
     single_keys: bool
-    allowance: Shares
+    pool: Pool  # holds `size`
     deadline: float
     requests: list[_Request] = []
     size: int = 0
@@ -92,44 +99,41 @@ class _Batch(msgspec.Struct, eq=False):
 class Batcher:
     """Its futures raise RpcError. Cancelling one does not recall an operation that was already sent."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: Memory | None = None) -> None:
+        self.memory = memory or Memory()
         self._open: dict[tuple[object, ...], _Batch] = {}
         self._due: list[_Batch] = []  # in the next loop iteration
         self._batches: dict[_Batch, asyncio.Task[None] | None] = {}  # all that are unfinished
-        self._ordinary = Shares(PENDING_BYTES_MAX)
-        self._renewals = Shares(PENDING_RENEWALS_MAX * REQUEST_OVERHEAD_BYTES)
         self._sessions: deque[bytes] = deque(maxlen=IDLE_SESSIONS_MAX)
         self._next_seq = 1
 
     def write(self, call: Call, operation: Mutation, finish: Finish | None = None) -> asyncio.Future[Any]:
         """Sets the operation's `seq`, so concurrent calls must not share the object."""
         future, size = asyncio.get_running_loop().create_future(), len(encode(operation))
-        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
         address = call.caller.address if is_audited((operation,)) else ""  # for the audit line
         request = _Request(call, operation, finish, future, _WRITE)
-        self._add(request, size, traits.cost((operation,), size), allowance, address)
+        self._add(request, size, traits.cost((operation,), size), address)
         return future
 
     def read(
         self, call: Call, operation: ReadOperation, finish: Finish | None = None, *, serializable: bool = False
     ) -> asyncio.Future[Any]:
         future, size = asyncio.get_running_loop().create_future(), len(encode(operation))
-        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
         request = _Request(call, operation, finish, future, _SERIALIZABLE if serializable else _LINEARIZABLE)
         cost = traits.cost((operation,), size)
-        self._add(request, size, cost, allowance, cost > 1)
+        self._add(request, size, cost, cost > 1)
         return future
 
     def change(self, call: Call, operation: Mutation, finish: Finish, receiver: Receiver, size: int, keys: int) -> None:
         """Like `write`, for an operation of about `size` bytes that touches a known number of single keys."""
         request = _Request(call, operation, finish, receiver, _WRITE)
-        self._add(request, size, keys + size // COST_BYTES, self._ordinary, _SINGLE_KEYS)
+        self._add(request, size, keys + size // COST_BYTES, _SINGLE_KEYS)
 
     def get(self, call: Call, operation: Range, finish: Finish, receiver: Receiver, serializable: bool) -> None:
         """Like `read`, for one key."""
         request = _Request(call, operation, finish, receiver, _SERIALIZABLE if serializable else _LINEARIZABLE)
         size = 2 * len(operation.start)
-        self._add(request, size, 1 + size // COST_BYTES, self._ordinary, _SINGLE_KEYS)
+        self._add(request, size, 1 + size // COST_BYTES, _SINGLE_KEYS)
 
     async def read_nearby(self, call: Call, operation: Range, *, serializable: bool) -> Ranged:
         """Read at a revision that is known to exist. Any replica that has applied it gives the same result."""
@@ -156,22 +160,24 @@ class Batcher:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _add(self, request: _Request, size: int, cost: int, allowance: Shares, apart: object) -> None:
+    def _add(self, request: _Request, size: int, cost: int, apart: object) -> None:
         """Requests share a call only if their `apart` is equal."""
         call, mode = request.call, request.mode
         keyspace, caller = call.keyspace, call.caller
+        renews = type(request.operation) in traits.RENEWALS
+        lane = RENEWAL if renews else SMALL if size <= SMALL_BYTES else BULK
         size += REQUEST_OVERHEAD_BYTES
-        if not allowance.allows(keyspace, size):
+        if (pool := self.memory.requests.admit(keyspace, size, lane)) is None:
             call.shed(cost)
             request.receiver.set_exception(rpc_error(Overloaded()))
             return
-        allowance.add(keyspace, size)
-        key = (keyspace, mode, allowance, apart, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        pool.add(keyspace, size)
+        key = (keyspace, mode, pool, renews, apart, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
         batch = self._open.get(key)
         if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + call.timeout_ms / 1_000
-            batch = self._open[key] = _Batch(keyspace, mode, apart is _SINGLE_KEYS, allowance, deadline)
+            batch = self._open[key] = _Batch(keyspace, mode, apart is _SINGLE_KEYS, pool, deadline)
             self._batches[batch] = None
             if not self._due:
                 loop.call_soon(self._start_due)
@@ -250,7 +256,7 @@ class Batcher:
 
     def _release(self, batch: _Batch) -> None:
         del self._batches[batch]
-        batch.allowance.add(batch.keyspace, -batch.size)
+        batch.pool.add(batch.keyspace, -batch.size)
         if batch.mode is _WRITE and batch.started:
             batch.requests[0].call.traffic.writes_pending -= len(batch.requests)
         if batch.session:

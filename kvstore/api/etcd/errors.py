@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvstore.api.etcd.rpc import RpcError, Status
+from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.base.errors import Code, CorruptAlarm, KeyspaceSuspended, KVError, LeaseNotFound, OnlyCopyDamaged
 from kvstore.operations import Failure
 from kvstore.operations import etcd as etcd_operations
@@ -72,6 +72,12 @@ _BY_CODE: dict[int, EtcdError] = {
     Code.FORBIDDEN: PERMISSION_DENIED,
     Code.COMPACTED: COMPACTED,
 }
+
+
+def shed(call: Call) -> RpcError:
+    """Count a call as refused for lack of capacity, and return its error."""
+    call.shed()
+    return TOO_MANY_REQUESTS()
 
 
 def rpc_error(error: KVError | Failure | RpcError) -> RpcError:

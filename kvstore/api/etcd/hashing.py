@@ -12,20 +12,21 @@ import zlib
 from collections import OrderedDict
 from contextlib import suppress
 from struct import Struct
-from weakref import WeakValueDictionary
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import LEADER_WAIT_MS
 from kvstore.api.etcd.privileges import SERVICE, Privileges
-from kvstore.api.etcd.ranges import RESTARTS_MAX, RETRY_SECONDS, WAIT_SECONDS_MAX
+from kvstore.api.etcd.ranges import RESTARTS_MAX, RETRY_SECONDS, WAIT_SECONDS_MAX, slot_of
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
 from kvstore.base.errors import Code, Overloaded, Timeout, Unavailable
 from kvstore.base.long_work import Slices
+from kvstore.base.pool import Pool
 from kvstore.operations import Failure, ReadOperation, Result
 from kvstore.operations.etcd import ANY_STALENESS, FUTURE_REVISION, Describe, Described, Range, Ranged
 
-KEYSPACE_HASHES_MAX = 2  # in progress on a listener; each holds one page
+HASHES_MAX = 8  # in progress on a listener; each holds one page
+KEYSPACE_HASHES_MAX = 2
 REMEMBERED_MAX = 1_024
 NEVER_COMPACTED = -1
 _EMPTY = zlib.crc32(b"kvstore")  # clients take a hash of 0 for a failure
@@ -35,7 +36,7 @@ _RECORD = Struct(">IIqqqq")
 class Hasher:
     def __init__(self, privileges: Privileges) -> None:
         self._privileges = privileges
-        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._slots = Pool(HASHES_MAX, keyspace_max=KEYSPACE_HASHES_MAX)
         self._compactions: OrderedDict[tuple[int, int], int] = OrderedDict()  # by cluster ID and hashed revision
 
     def methods(self) -> list[Method]:
@@ -64,17 +65,8 @@ class Hasher:
         return pb.HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
 
     async def _run(self, call: Call, revision: int) -> tuple[Described, int]:
-        slots = self._slots.setdefault(call.keyspace, asyncio.Semaphore(KEYSPACE_HASHES_MAX))
-        try:
-            async with asyncio.timeout(WAIT_SECONDS_MAX):
-                await slots.acquire()
-        except TimeoutError:
-            call.shed()
-            raise errors.TOO_MANY_REQUESTS() from None
-        try:
+        with await slot_of(self._slots, call):
             return await _hash_at(call, revision)
-        finally:
-            slots.release()
 
 
 async def _hash_at(call: Call, revision: int) -> tuple[Described, int]:

@@ -3,6 +3,7 @@
 Invariant: every part is read at the revision of the first. Each further part waits for its keyspace's turn.
 Invariant: a cached count is used only for a successful read of the same range at the same revision.
 Invariant: a response grows beyond LARGE_BYTES by more than one part only while it holds one of the node's large slots.
+Invariant: a response is charged to the node's pool while it is built. After that, its connection is.
 """
 
 from __future__ import annotations
@@ -10,9 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import NamedTuple, Protocol
-from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -22,12 +22,13 @@ from kvstore.api.etcd.ordering import InKeyOrder, Sorted
 from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.base.limits import MIB
 from kvstore.base.long_work import Slices
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
+from kvstore.base.pool import BEGUN, BULK, SMALL, Hold, Pool
 from kvstore.operations.etcd import KeyValue, Range, Ranged, SortTarget
 
-RESPONSE_BYTES_MAX = 256 * MIB
 LARGE_BYTES = 2 * MIB
-LARGE_RESPONSES_MAX = 4  # under construction on a node
-KEYSPACE_LARGE_RESPONSES_MAX = 2  # of those, so that one keyspace leaves slots for others
+LARGE_RESPONSES_MAX = 4  # under construction on a node, or fewer if its memory is small; a keyspace gets half
+NODE_RESPONSES_MAX = 4_096
 RESPONSES_MAX = 64  # under construction for one keyspace and consistency level, and as many streams
 WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
 RETRY_SECONDS = 0.05  # after a further part was refused, as by a rate limit
@@ -78,29 +79,39 @@ class Counts:
 class Budget:
     """The size and the pace of one response, which may contain several ranges."""
 
-    def __init__(self, call: Call, slots: AsyncExitStack, large: list[asyncio.Semaphore]) -> None:
+    def __init__(self, call: Call, holds: ExitStack, memory: Memory, large: Pool) -> None:
         self.used = 0
         self.slices: Slices = call.slices()
+        self.bytes_max = memory.response_bytes_max
         self._call = call
-        self._slots = slots
-        self._large = large  # those that are not held yet
+        self._holds = holds
+        self._memory = holds.enter_context(Hold(memory.responses, call.keyspace))
+        self._large: Pool | None = large  # None once it has a slot
 
     async def resize(self, used: int) -> None:
+        """It never waits for memory, since two responses could then wait for each other's."""
         self.used = used
-        if used > RESPONSE_BYTES_MAX:
-            text = f"kvstore: the response exceeds {RESPONSE_BYTES_MAX // MIB} MiB; set a limit and read in pages"
-            raise RpcError(Status.RESOURCE_EXHAUSTED, text)
-        while used > LARGE_BYTES and self._large:
-            await _acquire(self._call, self._slots, self._large.pop(0))
+        if used > self.bytes_max:
+            text = f"kvstore: the response exceeds {self.bytes_max // MIB} MiB; set a limit and read in pages"
+            raise RpcError(Status.RESOURCE_EXHAUSTED, text + ", or raise the node's --memory")
+        call, memory = self._call, self._memory
+        if used > max(UNMETERED_BYTES, memory.amount):
+            lane = BEGUN if self._large is None else BULK if used > BULK_RESPONSE_BYTES else SMALL
+            if memory.pool.admit(call.keyspace, used - memory.amount, lane) is None:
+                raise errors.shed(call)
+            memory.resize(used)
+        if used > LARGE_BYTES and self._large is not None:
+            self._holds.enter_context(await slot_of(self._large, call))
+            self._large = None
 
 
 class RangeReader:
     def __init__(self, batcher: Batcher) -> None:
         self._batcher = batcher
         self._counts = Counts()
-        self._large = asyncio.Semaphore(LARGE_RESPONSES_MAX)
-        self._keyspace_large: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._slots: WeakValueDictionary[tuple[str, bool, bool], asyncio.Semaphore] = WeakValueDictionary()
+        self._memory = memory = batcher.memory
+        self._large = Pool(min(LARGE_RESPONSES_MAX, memory.responses.total // memory.response_bytes_max))
+        self._slots = Pool(NODE_RESPONSES_MAX, keyspace_max=RESPONSES_MAX)
 
     @asynccontextmanager
     async def budget(self, call: Call, *, serializable: bool, streamed: bool = False) -> AsyncIterator[Budget]:
@@ -108,11 +119,9 @@ class RangeReader:
 
         So do streams, which wait for their clients.
         """
-        semaphore = self._slots.setdefault((call.keyspace, serializable, streamed), asyncio.Semaphore(RESPONSES_MAX))
-        large = self._keyspace_large.setdefault(call.keyspace, asyncio.Semaphore(KEYSPACE_LARGE_RESPONSES_MAX))
-        async with AsyncExitStack() as slots:
-            await _acquire(call, slots, semaphore)
-            yield Budget(call, slots, [large, self._large])
+        with ExitStack() as holds:
+            holds.enter_context(await slot_of(self._slots, call, serializable, streamed))
+            yield Budget(call, holds, self._memory, self._large)
 
     async def read(
         self,
@@ -140,7 +149,7 @@ class RangeReader:
                     budget.slices,
                     descending=operation.descending,
                     keys_only=keys_only,
-                    size_max=RESPONSE_BYTES_MAX - used,
+                    size_max=budget.bytes_max - used,
                 )
             try:
                 listed, selected = await self._read(call, operation, budget, kept, serializable, continued)
@@ -259,10 +268,8 @@ def _in_key_order(operation: Range) -> bool:
     return operation.sort == "key" and not operation.descending
 
 
-async def _acquire(call: Call, slots: AsyncExitStack, semaphore: asyncio.Semaphore) -> None:
-    try:
-        async with asyncio.timeout(WAIT_SECONDS_MAX if semaphore.locked() else None):
-            await slots.enter_async_context(semaphore)
-    except TimeoutError:
-        call.shed()
-        raise errors.TOO_MANY_REQUESTS() from None
+async def slot_of(pool: Pool, call: Call, *kind: bool) -> Hold:
+    """Wait for a slot. Each `kind` of call has a share of its own. Raises RpcError."""
+    if (slot := await pool.wait((call.keyspace, *kind), WAIT_SECONDS_MAX)) is None:
+        raise errors.shed(call)
+    return slot

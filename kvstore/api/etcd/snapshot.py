@@ -32,8 +32,8 @@ from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, decode_heade
 from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, ReplicaStopped, Retry, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.base.shards import Route
-from kvstore.base.shares import Shares
 from kvstore.etcd_snapshot import from_backup
 from kvstore.etcd_snapshot.pages import HASH_BYTES
 from kvstore.operations import ChangePage, ReadChanges
@@ -90,7 +90,7 @@ class Snapshots:
         self._authenticator = authenticator
         self._metrics = metrics
         self._folder = folder
-        self._running = Shares(RUNNING_MAX)
+        self._running = Pool(RUNNING_MAX)
 
     def methods(self) -> list[Method]:
         return [Method(PATH, ("maintenance/snapshot",), pb.SnapshotRequest, streaming=self._snapshot)]
@@ -100,10 +100,8 @@ class Snapshots:
         if (route := self._availability.route(self._availability.keyspaces.numbers().get(call.keyspace, 0))) is None:
             raise errors.NO_LEADER()
         self._authorize(call, route)
-        if not self._running.allows(route.keyspace):
-            call.shed()
-            raise errors.TOO_MANY_REQUESTS()
-        self._running.add(route.keyspace, 1)
+        if (slot := self._running.take(route.keyspace)) is None:
+            raise errors.shed(call)
         outcome = Status.CANCELLED
         try:
             await self._run(call, route, stream)
@@ -112,7 +110,7 @@ class Snapshots:
             outcome = errors.rpc_error(error).status
             raise
         finally:
-            self._running.add(route.keyspace, -1)
+            slot.release()
             audit, fields = self._authenticator.audit, {"action": PATH, "keyspace": call.keyspace}
             if self._authenticator.enabled or audit.path is not None:
                 caller = call.caller

@@ -53,7 +53,7 @@ _Answer = Callable[[], Awaitable[None]]
 
 
 def methods(batcher: Batcher) -> list[Method]:
-    frames, large = Frames(), LargeResponses()
+    frames, large = Frames(), LargeResponses(batcher.memory)
 
     async def watch(call: Call, stream: Stream) -> None:
         await WatchStream(call, stream, batcher, frames, large).run()

@@ -4,7 +4,7 @@ With `fragment`, the events are sent while they are read. Without it, etcd's cli
 they resume after the revision of the last event that they received.
 
 Invariant: a watch gets the whole revision or ends as compacted. Fragments without a last one count for nothing.
-Invariant: the large responses that are being built or wait for their readers share HELD_BYTES_MAX.
+Invariant: the large responses that are being built or wait for their readers are charged to the node's pool.
 Invariant: between two fragments, a watch keeps only a key.
 """
 
@@ -12,22 +12,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from kvstore.api.etcd import watch_events
 from kvstore.api.etcd.rpc import Call
 from kvstore.api.etcd.watch_events import Options, encode_events
-from kvstore.base.limits import MIB
-from kvstore.base.shares import Shares
+from kvstore.base.memory import Memory
+from kvstore.base.pool import Hold, Pool
 from kvstore.operations import ChangePage, ReadChanges
 
-WHOLE_BYTES_MAX = 64 * MIB  # half of what an HTTP/2 connection may buffer
-HELD_BYTES_MAX = 192 * MIB  # half of what all connections may buffer
-FRAGMENTS_MAX = 4  # under construction for one keyspace
+FRAGMENTS_MAX = 8  # under construction on a node; a keyspace gets half
 WAIT_SECONDS_MAX = 30.0  # for any reader to take its response
-POLL_SECONDS = 0.05
 EVENTS_PER_STEP = 128
 
 Read = Callable[[ReadChanges], Awaitable[ChangePage]]
@@ -63,10 +60,10 @@ async def _pieces(call: Call, read: Read, wanted: Selection) -> AsyncGenerator[t
 class LargeResponses:
     """Builds the responses of all streams of a node."""
 
-    def __init__(self) -> None:
-        self._builders: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+    def __init__(self, memory: Memory) -> None:
+        self._memory = memory
+        self._builders = Pool(FRAGMENTS_MAX)
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._held = Shares(HELD_BYTES_MAX)
         self._released_at = 0.0
         self._waiting = 0
         self._last: tuple[object, list[bytes] | None] | None = None  # kept while watches wait, which often want it too
@@ -75,40 +72,45 @@ class LargeResponses:
         """The first events, and what remains if there are more. Raises RpcError."""
         events: list[bytes] = []
         size = 0
-        builders = self._builders.setdefault(call.keyspace, asyncio.Semaphore(FRAGMENTS_MAX))
-        async with builders, aclosing(_pieces(call, read, wanted)) as pieces:
-            async for key, piece in pieces:
-                if (size := size + len(piece)) > watch_events.RESPONSE_BYTES and events:
-                    return events, wanted._replace(start=key)
-                events.append(piece)
+        slot = await self._builders.wait(call.keyspace, None)
+        assert slot is not None
+        with slot:
+            async with aclosing(_pieces(call, read, wanted)) as pieces:
+                async for key, piece in pieces:
+                    if (size := size + len(piece)) > watch_events.RESPONSE_BYTES and events:
+                        return events, wanted._replace(start=key)
+                    events.append(piece)
         return events, None
 
     @asynccontextmanager
     async def whole(self, call: Call, read: Read, wanted: Selection) -> AsyncIterator[list[bytes] | None]:
         """The events, or None if they exceed the limits. Leave once the reader has them. Raises RpcError."""
         loop = asyncio.get_running_loop()
-        keyspace, began, size = call.keyspace, loop.time(), 0
         events: list[bytes] | None = None
-        self._waiting += 1
-        try:
-            async with self._turns.setdefault(keyspace, asyncio.Lock()):
-                while not (allowed := self._held.allows(keyspace, WHOLE_BYTES_MAX)):
-                    if loop.time() > max(began, self._released_at) + WAIT_SECONDS_MAX:
-                        break
-                    await asyncio.sleep(POLL_SECONDS)
-                if allowed:
-                    events = await self._build(call, read, wanted)
-                    self._held.add(keyspace, size := sum(map(len, events or ())))
-        finally:
-            self._waiting -= 1
-            if not self._waiting:
-                self._last = None
-        try:
+        with ExitStack() as holds:
+            self._waiting += 1
+            try:
+                began = loop.time()
+                async with self._turns.setdefault(call.keyspace, asyncio.Lock()):
+                    if (hold := await self._room(call, began)) is not None:
+                        holds.enter_context(hold)
+                        events = await self._build(call, read, wanted)
+                        hold.resize(sum(map(len, events or ())))
+            finally:
+                self._waiting -= 1
+                if not self._waiting:
+                    self._last = None
             yield events
-        finally:
-            if size:
-                self._held.add(keyspace, -size)
+            if events:
                 self._released_at = loop.time()
+
+    async def _room(self, call: Call, began: float) -> Hold | None:
+        """Memory for the largest response. The wait goes on for as long as readers take theirs."""
+        pool, now = self._memory.responses, asyncio.get_running_loop().time
+        while (left := max(began, self._released_at) + WAIT_SECONDS_MAX - now()) > 0:
+            if (hold := await pool.wait(call.keyspace, left, self._memory.event_bytes_max)) is not None:
+                return hold
+        return pool.take(call.keyspace, self._memory.event_bytes_max)
 
     async def _build(self, call: Call, read: Read, wanted: Selection) -> list[bytes] | None:
         name = call.keyspace, call.header(0).cluster_id, wanted  # a recreated keyspace has a new id
@@ -116,15 +118,11 @@ class LargeResponses:
             return self._last[1]
         self._last = None
         events: list[bytes] = []
-        size = 0
-        self._held.add(call.keyspace, WHOLE_BYTES_MAX)
-        try:
-            async with aclosing(_pieces(call, read, wanted)) as pieces:
-                async for _, piece in pieces:
-                    if (size := size + len(piece)) > WHOLE_BYTES_MAX:
-                        break
-                    events.append(piece)
-        finally:
-            self._held.add(call.keyspace, -WHOLE_BYTES_MAX)
-        self._last = name, events if size <= WHOLE_BYTES_MAX else None
+        room = self._memory.event_bytes_max
+        async with aclosing(_pieces(call, read, wanted)) as pieces:
+            async for _, piece in pieces:
+                if (room := room - len(piece)) < 0:
+                    break
+                events.append(piece)
+        self._last = name, events if room >= 0 else None
         return self._last[1]

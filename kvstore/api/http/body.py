@@ -1,7 +1,7 @@
 """Reads request bodies with size and time limits, and parses large ones in slices.
 
-Invariant: bodies that are incomplete or wait to be parsed reserve at most BODY_BYTES_TOTAL_MAX, shared by keyspace.
-           Further requests get OVERLOADED. Small bodies are not counted; the connection limit bounds them.
+Invariant: bodies that are incomplete or wait to be parsed take their size from a pool. If it is full, a request
+           gets OVERLOADED. Small bodies are not counted; the connection limit bounds them.
 Invariant: a body may neither pause for BODY_SECONDS_MAX nor trickle (see wire/progress.py). If a response leaves part
            of it unread, the middleware closes the connection.
 """
@@ -21,13 +21,13 @@ from aiohttp import web
 from kvstore.api.http.identity import recheck
 from kvstore.api.http.problems import problem
 from kvstore.base.errors import CODES, Code, Invalid, ShareExceeded, TooLarge
-from kvstore.base.limits import COST_BYTES, KIB, MIB
+from kvstore.base.limits import COST_BYTES, KIB
 from kvstore.base.long_work import Slices, Steps
-from kvstore.base.shares import Shares
+from kvstore.base.memory import Memory
+from kvstore.base.pool import Pool
 from kvstore.wire.progress import transfer_seconds_max
 
 BODY_SECONDS_MAX = 30.0  # without any input
-BODY_BYTES_TOTAL_MAX = 256 * MIB  # per node
 SMALL_BODY_BYTES = 8 * KIB  # is parsed within one slice
 
 _T = TypeVar("_T")
@@ -121,16 +121,12 @@ def permission(
 
 
 class BodyReader:
-    """Reads a node's request bodies within a shared memory budget."""
+    """Reads a node's request bodies into memory from a pool."""
 
-    def __init__(self, *, seconds_max: float = BODY_SECONDS_MAX, bytes_total_max: int = BODY_BYTES_TOTAL_MAX) -> None:
+    def __init__(self, pool: Pool | None = None, *, seconds_max: float = BODY_SECONDS_MAX) -> None:
         self._seconds_max = seconds_max
-        self._reserved = Shares(bytes_total_max)  # by keyspace name; "" for routes without one
+        self._pool = pool or Memory().requests  # by keyspace name; "" for routes without one
         self.count_shed: Callable[[str, int], None] = lambda keyspace, cost: None
-
-    @property
-    def reserved_bytes(self) -> int:
-        return self._reserved.used
 
     async def read(self, request: web.Request, bytes_max: int, what: str) -> bytes:
         """The whole body. Raises TooLarge, Overloaded, Invalid; ConnectionError when the client goes away."""
@@ -169,14 +165,11 @@ class BodyReader:
             yield
             return
         keyspace = request.match_info.get("keyspace", "")
-        if not self._reserved.allows(keyspace, size):
+        if (hold := self._pool.take(keyspace, size)) is None:
             self.count_shed(keyspace, 1 + size // COST_BYTES)
             raise ShareExceeded("too many large request bodies are being uploaded")
-        self._reserved.add(keyspace, size)
-        try:
+        with hold:
             yield
-        finally:
-            self._reserved.add(keyspace, -size)
 
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
         body, loop = bytearray(), asyncio.get_running_loop()

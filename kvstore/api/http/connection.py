@@ -7,6 +7,7 @@ All reads and writes go through the transport, so it may be a TLS transport.
 
 Invariant: responses leave in request order. The fast path starts only when every earlier request is answered, and
            input that arrives meanwhile is held back, with reading paused.
+Invariant: a response that was passed to `charge_response` stays charged until the socket has taken it.
 Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
 Invariant: a client that half-closes a plaintext connection gets the responses to its complete requests, unless the
            handler calls `close_on_eof`.
@@ -29,9 +30,11 @@ from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
 from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.config import Phase
-from kvstore.base.errors import CODES, Code
+from kvstore.base.errors import CODES, Code, ShareExceeded
 from kvstore.base.limits import KIB
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import BULK, SMALL, Hold, Pool
 
 if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
@@ -67,6 +70,7 @@ class ServerState:
     slots: ConnectionSlots
     refusals: RefusalPace
     metrics: Metrics
+    responses: Pool
     header_seconds: float
     keepalive_seconds: float
     stall_seconds: float
@@ -119,6 +123,18 @@ def close_on_eof(request: web.BaseRequest) -> None:
         handler.front.close_on_eof()
 
 
+def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size: int, *, read: bool) -> None:
+    """Take the memory for a response that is about to be written. Raises ShareExceeded, but only for a `read`."""
+    if size <= UNMETERED_BYTES or transport is None or transport.is_closing():
+        return
+    if isinstance(connection := transport.get_protocol(), Connection):
+        unsent = connection.unsent
+        if read and unsent.pool.admit(keyspace, size, BULK if size > BULK_RESPONSE_BYTES else SMALL) is None:
+            raise ShareExceeded("too many responses are waiting for their readers")
+        unsent.move(keyspace)
+        unsent.resize(unsent.amount + 2 * size)  # the transport may copy it
+
+
 class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
@@ -129,6 +145,7 @@ class Connection(asyncio.Protocol):
         self.state = state
         self.has_client_slot = has_client_slot
         self.plaintext_refused = False
+        self.unsent = Hold(state.responses, "")
         self._encrypted = False
         self._slot = slot
         self._loop = asyncio.get_running_loop()
@@ -180,6 +197,7 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         del self.state.connections[self]
+        self.unsent.release()
         self.state.slots.release(self.slot)
         self._handler.front = None
         self._handler.connection_lost(exc)
@@ -260,6 +278,8 @@ class Connection(asyncio.Protocol):
         self._in_fast_path = self._in_handler = self._closes_on_eof = False
         self._last_response_sent = not keep_alive
         self._answered += 1
+        if self.unsent.amount and self._stall_timer is None:
+            self.unsent.release()
         self._answered_at = now = self._loop.time()
         if self._half_closed and self._answered >= self._scanner.complete and not self.transport.is_closing():
             self.transport.close()
@@ -308,6 +328,7 @@ class Connection(asyncio.Protocol):
         self._watch_stall()
 
     def resume_writing(self) -> None:
+        self.unsent.release()
         self._handler.resume_writing()
         if self._stall_timer is not None:
             self._stall_timer.cancel()

@@ -27,6 +27,7 @@ from kvstore.api.http.sse import keep_reconnecting
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import CONNECTIONS_MAX, HEADER_SECONDS_MAX
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.router.forward import SIGNATURE_HEADER
 from kvstore.transport.dial import PEER_HEADER
@@ -127,6 +128,7 @@ class ApiRunner(web.AppRunner):
         app: web.Application,
         *,
         metrics: Metrics,
+        memory: Memory | None = None,
         connections_max: int = CONNECTIONS_MAX,
         header_seconds: float = HEADER_SECONDS_MAX,
         stall_seconds: float = WRITE_STALL_SECONDS,
@@ -151,6 +153,7 @@ class ApiRunner(web.AppRunner):
             slots=self.slots,
             refusals=RefusalPace() if front_end is None else front_end.refusals,
             metrics=metrics,
+            responses=(memory or Memory()).responses,
             header_seconds=header_seconds,
             keepalive_seconds=KEEPALIVE_SECONDS,
             stall_seconds=stall_seconds,

@@ -59,9 +59,9 @@ from kvstore.base.limits import (
     SNAPSHOT_SECONDS_MAX,
 )
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import Route
-from kvstore.base.shares import Shares
 from kvstore.operations.snapshots import PIN_ID_BYTES
 from kvstore.operations.traits import SCANNED_PER_COST
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
@@ -283,7 +283,7 @@ class BackupRelay:
     def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
         self._dialer = dialer
         self._sessions: set[aiohttp.ClientSession] = set()
-        self._shares = Shares(STREAMS_MAX)
+        self._shares = Pool(STREAMS_MAX)
         self._turn = 0
 
     @asynccontextmanager

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from kvstore.api.http.browser_guard import GUARD_HEADERS, BrowserGuard
-from kvstore.api.http.connection import Send
+from kvstore.api.http.connection import Send, charge_response
 from kvstore.api.http.identity import identify
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.request_scanner import ScannedRequest
@@ -48,6 +48,7 @@ from kvstore.api.rest.rendered import (
 )
 from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
@@ -75,7 +76,18 @@ WANTED_HEADERS = {
 class KeyRequest:
     """A request in flight on the fast path."""
 
-    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "service", "session", "timeout_ms")
+    __slots__ = (
+        "began",
+        "keyspace",
+        "method",
+        "operation",
+        "path",
+        "send",
+        "service",
+        "session",
+        "timeout_ms",
+        "transport",
+    )
 
     def __init__(
         self,
@@ -88,6 +100,7 @@ class KeyRequest:
         timeout_ms: int,
         send: Send,
         began: float,
+        transport: asyncio.BaseTransport | None,
     ) -> None:
         self.path = path
         self.service = service  # acting for the caller
@@ -98,6 +111,7 @@ class KeyRequest:
         self.timeout_ms = timeout_ms
         self.send: Send | None = send  # None once answered
         self.began = began  # by the data path's clock
+        self.transport = transport
 
     def reply(self, answer: Results | Refused) -> None:
         self.path.on_reply(self, answer)
@@ -176,7 +190,9 @@ class DataPath:
             operation = Put(session.seq, key, message.body)
         else:
             operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
-        request = KeyRequest(self, service, method, keyspace, operation, session, timeout_ms, send, self._now())
+        request = KeyRequest(
+            self, service, method, keyspace, operation, session, timeout_ms, send, self._now(), transport
+        )
         self._start(request, leader)
         return True
 
@@ -240,6 +256,8 @@ class DataPath:
             if result is None:
                 return ABSENT
             assert type(result) is Found, f"a get was answered by {type(result).__name__}"
+            if len(result.value) > UNMETERED_BYTES:
+                charge_response(request.transport, request.keyspace, len(result.value), read=True)
             return found_answer(result)
         if type(result) is not int and not isinstance(request.operation, Get):
             result = single([checked_result(request.operation, result)])

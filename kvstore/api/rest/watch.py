@@ -32,7 +32,7 @@ from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KIB, Limits
 from kvstore.base.long_work import Slices
-from kvstore.base.shares import Shares
+from kvstore.base.pool import Pool
 from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource
 from kvstore.wire.events import Event
@@ -61,7 +61,7 @@ class WatchEndpoint:
         self._service = service
         self._limits = limits
         self._bodies = bodies
-        self._shares = Shares(int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE), ratio=KEYSPACE_RATIO)
+        self._shares = Pool(int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE), ratio=KEYSPACE_RATIO)
         self._streams: dict[asyncio.Timeout, None] = {}
         self._closed = False
 

@@ -1,7 +1,8 @@
 """The input of one stream that has not been dispatched yet.
 
 Invariant: frames leave in the order of their arrival, except that renewals and the nodes' own operations may go first.
-Invariant: it holds one decoded message, and further ones up to MESSAGES_MAX, or BYTES_MAX plus one message.
+Invariant: it holds one decoded message, and further ones up to MESSAGES_MAX, or BYTES_MAX plus one message. While
+           the pool is full, it holds UNMETERED_BYTES plus one message.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from collections.abc import Iterable
 import msgspec
 
 from kvstore.base.limits import KIB, MIB
+from kvstore.base.memory import UNMETERED_BYTES
+from kvstore.base.pool import Hold, Pool
 from kvstore.operations.codec import first_traits
 from kvstore.operations.leases import RenewLease
 from kvstore.operations.snapshots import RenewSnapshot
@@ -30,13 +33,13 @@ _decode_renewals = msgspec.msgpack.Decoder(list[RenewLease | RenewSnapshot]).dec
 
 
 class WaitingInput:
-    __slots__ = ("_bytes", "_messages", "arrived", "frames")
+    __slots__ = ("_messages", "arrived", "frames", "held")
 
-    def __init__(self) -> None:
+    def __init__(self, pool: Pool) -> None:
         self.frames: deque[Request] = deque()  # the rest of the oldest message
         self.arrived = 0.0  # when that did
         self._messages: deque[tuple[bytes, float]] = deque()
-        self._bytes = 0
+        self.held = Hold(pool, 0)  # the bytes of `_messages`
 
     def __bool__(self) -> bool:
         return bool(self.frames or self._messages)
@@ -47,21 +50,24 @@ class WaitingInput:
         return self.arrived if self.frames else self._messages[0][1]
 
     def is_full(self, *, peer: bool) -> bool:
-        return len(self._messages) >= MESSAGES_MAX or self._bytes >= (PEER_BYTES_MAX if peer else BYTES_MAX)
+        held = self.held
+        if held.amount > UNMETERED_BYTES and not peer and not held.pool.allows(held.keyspace):
+            return True
+        return len(self._messages) >= MESSAGES_MAX or held.amount >= (PEER_BYTES_MAX if peer else BYTES_MAX)
 
     def add_message(self, message: bytes, now: float) -> None:
         self._messages.append((message, now))
-        self._bytes += len(message)
+        self.held.resize(self.held.amount + len(message))
 
     def pop_message(self) -> bytes:
         message, self.arrived = self._messages.popleft()
-        self._bytes -= len(message)
+        self.held.resize(self.held.amount - len(message))
         return message
 
     def clear(self) -> None:
         self.frames.clear()
         self._messages.clear()
-        self._bytes = 0
+        self.held.release()
 
 
 def separate_urgent(frames: Iterable[Request], *, peer: bool) -> tuple[list[Request], list[Request]]:

@@ -9,6 +9,8 @@ Invariant: each request, apart from watch frames, gets exactly one final reply u
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
            buffered. Input pauses at half of either limit. Above half the buffer reads are rejected, and a full buffer
            closes the connection.
+Invariant: replies beyond UNMETERED_BYTES are charged to a pool until the socket has taken them. While it is full, large
+           reads are rejected, and a client with such replies is not read.
 Invariant: an ordinary request that has waited too long in the backlog is refused, and has no effect.
 Invariant: at most one request waits for a route change, and it blocks no others.
 Invariant: bad input never raises. It gets one Refused with id 0, and the connection closes.
@@ -36,7 +38,9 @@ from kvstore.base.limits import (
     STREAM_REPLY_BYTES_MAX,
     Limits,
 )
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import BULK, SMALL, Hold
 from kvstore.operations import Failure, Found, Mismatch, Page, Result, array_length
 from kvstore.service.protocol import DataService
 from kvstore.state.reader import REPLY_TOO_LARGE
@@ -106,6 +110,7 @@ class StreamSession:
         "_out_bytes",
         "_service",
         "_unanswered",
+        "_unsent",
         "_wake",
         "_watch",
         "_watches",
@@ -128,6 +133,7 @@ class StreamSession:
         cluster: str,
         wake: Callable[[], None],
         now: Callable[[], float] = float,
+        memory: Memory | None = None,
     ) -> None:
         """`now` times the backlog, in seconds. By default no time passes."""
         self._now = now
@@ -143,14 +149,16 @@ class StreamSession:
         self._unanswered = 0  # requests handed to the router
         self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
         self._watches: StreamWatches | None = None  # created by the first watch
-        self._backlog = WaitingInput()
+        memory = memory or Memory()
+        self._backlog = WaitingInput(memory.requests)
+        self._unsent = Hold(memory.responses, 0)  # `_out`, and the last message that was taken
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
         self._discarded_bytes = 0  # at least this much was read for oversized replies since the last `take`
         self.client = ""  # the name from Hello
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
-        self.keyspace = 0  # named by recent bulk input; only selects whose turn the backlog takes
+        self.keyspace = 0  # named by recent input; only selects whose turn and share the stream takes
         self.overloaded = False  # set by an OVERLOADED reply; the driver clears it
         self.peer = False  # another node forwards requests on this stream
         self.throttled = False  # paused by the driver (refusal_pace)
@@ -158,6 +166,8 @@ class StreamSession:
     @property
     def paused(self) -> bool:
         """Whether the driver must call neither `receive` nor `process_backlog` now."""
+        if self._unsent.amount and not self.peer and not self._unsent.pool.allows(self._unsent.keyspace):
+            return True
         return self.throttled or self._unanswered >= CLIENT_FRAMES_MAX or self._out_bytes >= CLIENT_OUT_BYTES_MAX
 
     @property
@@ -226,6 +236,7 @@ class StreamSession:
             self._backlog.clear()
         elif frames and isinstance(keyspace := getattr(frames[-1], "keyspace", None), int):
             self.keyspace = keyspace
+            self._backlog.held.move(keyspace)
 
     def _timely(self, frames: Iterable[Request], waited_ms: int) -> Iterator[Request]:
         """Refuses the frames that have waited too long, and shortens the timeouts of the others."""
@@ -283,7 +294,7 @@ class StreamSession:
                 self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             elif kind is Gets and service.node_frames:
                 self._unanswered += 1
-                reads = True
+                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr,assignment]
                 service.get_keys(frame, self._on_gets)  # type: ignore[arg-type]
             elif kind is Writes and service.node_frames:
                 self._unanswered += 1
@@ -295,7 +306,7 @@ class StreamSession:
                 service.mutate(frame, self._on_mutated)  # type: ignore[arg-type]  # narrowed by type()
             elif kind is Read:
                 self._unanswered += 1
-                reads = True
+                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr,assignment]
                 service.read(frame, self._on_read)  # type: ignore[arg-type]
             else:
                 self._on_control(frame)
@@ -310,10 +321,15 @@ class StreamSession:
         """The next message, with as many buffered replies as fit, or None if there are none."""
         out = self._out
         if not out:
+            if self._unsent.amount:
+                self._unsent.release()
+                self._wake()
             if self._watches is not None:
                 self._watches.on_drained()
             return None
         self._discarded_bytes = 0
+        if self._unsent.amount:
+            self._unsent.resize(self._out_bytes)
         was_full = self._out_bytes >= CLIENT_OUT_BYTES_MAX
         if self._out_bytes <= _REPLY_BYTES_MAX:
             self._out = []
@@ -361,6 +377,7 @@ class StreamSession:
             self._watch = None
         self._backlog.clear()
         self._out.clear()
+        self._unsent.release()
         self._out_bytes = 0
         self._wake = _ignore  # break the reference cycle
 
@@ -487,7 +504,7 @@ class StreamSession:
             self._on_read(reply)
             return
         _hand_back_excess(reply.results)
-        self._answer("read", reply, encode(reply))
+        self._answer_read(reply, encode(reply))
 
     def _on_read(self, reply: Results | Refused) -> None:
         if self.closed:
@@ -504,6 +521,15 @@ class StreamSession:
             data = encode(reply)
         if type(reply) is Refused and reply.code == Code.TOO_LARGE and reply.message == REPLY_TOO_LARGE:
             self._discarded_bytes += _REPLY_BYTES_MAX
+        self._answer_read(reply, data)
+
+    def _answer_read(self, reply: Results | Refused, data: bytes) -> None:
+        if (size := len(data)) > SMALL_MESSAGE_BYTES and (unsent := self._out_bytes + size) > UNMETERED_BYTES:
+            lane = BULK if unsent + self._unsent.amount > BULK_RESPONSE_BYTES else SMALL
+            if self._unsent.pool.admit(self.keyspace, size, lane) is None:
+                self._discarded_bytes += size
+                reply = self._refusal(reply.id, Code.OVERLOADED, "too many replies are waiting for their readers")
+                data = encode(reply)
         self._answer("read", reply, data)
 
     def _answer(self, kind: str, reply: Results | Written | Refused, data: bytes, *, last: bool = True) -> None:
@@ -538,6 +564,9 @@ class StreamSession:
         out = self._out
         out.append(data)
         self._out_bytes += len(data)
+        if self._out_bytes > UNMETERED_BYTES:
+            self._unsent.move(self.keyspace)
+            self._unsent.resize(max(self._out_bytes, self._unsent.amount + len(data)))
         if len(out) == 1:
             self._wake()
 

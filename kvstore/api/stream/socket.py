@@ -23,6 +23,7 @@ from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.limits import Limits
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
@@ -49,6 +50,7 @@ class StreamEndpoint:
         metrics: Metrics,
         node: str,
         cluster: str,
+        memory: Memory | None = None,
         refusals: RefusalPace | None = None,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
         now: Callable[[], float] = time.perf_counter,
@@ -58,6 +60,7 @@ class StreamEndpoint:
         self._metrics = metrics
         self._node = node
         self._cluster = cluster
+        self._memory = memory or Memory()
         self._refusals = refusals or RefusalPace()
         self._now = now
         self._pace = InputPace(now)
@@ -100,6 +103,7 @@ class StreamEndpoint:
             cluster=self._cluster,
             wake=wake,
             now=self._now,
+            memory=self._memory,
         )
 
     async def drain(self, seconds_max: float) -> None:

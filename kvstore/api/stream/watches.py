@@ -11,7 +11,8 @@ from collections.abc import Callable
 import msgspec
 
 from kvstore.base.errors import KVError, Overloaded
-from kvstore.base.limits import KIB, MIB
+from kvstore.base.limits import MIB
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.service.protocol import DataService
 from kvstore.service.watch.watcher import Watcher
 from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
@@ -19,7 +20,6 @@ from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watchin
 WATCHES_MAX = 20_000
 CLOSED_PER_STEP = 256  # about a millisecond
 OUT_BYTES_MAX = 4 * MIB
-UNMETERED_BYTES = 64 * KIB  # unsent replies beyond this count towards their keyspace's share of buffers
 
 
 class StreamWatches:

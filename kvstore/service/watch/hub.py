@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, TooLarge, Unavailable
-from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX, MIB
+from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.long_work import finish
+from kvstore.base.pool import Pool
 from kvstore.base.resume_token import origin_of
-from kvstore.base.shares import Shares
 from kvstore.base.tasks import Tasks
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -36,7 +36,6 @@ from kvstore.wire.stream import Poll, Watch
 logger = logging.getLogger(__name__)
 
 NODE_WATCHES_MAX = 100_000  # so one keyspace can have 50,000
-BUFFER_BYTES_MAX = 512 * MIB  # of frames that wait for their readers; a reader that keeps up gets one more
 TICK_SECONDS = 0.5
 PROGRESS_SECONDS = 5.0
 PROGRESS_SECONDS_MAX = 30.0
@@ -67,8 +66,8 @@ class WatchHub:
         self._watchers: dict[Watcher, KeyspaceWatches | None] = {}  # None until the keyspace is known
         self._opening: dict[Watcher, asyncio.Task[None]] = {}
         self._callers: dict[Caller, _Access] = {}
-        self._watches = Shares(NODE_WATCHES_MAX)  # by keyspace name, like the next
-        self._buffers = Shares(BUFFER_BYTES_MAX)
+        self._watches = Pool(NODE_WATCHES_MAX)  # by keyspace name, like the next
+        self._buffers = environment.memory.watches  # a reader that keeps up gets one frame more
         self._ticker: asyncio.Task[None] | None = None
         self._stopping = False
         environment.metrics.add_gauge("kvstore_watches", lambda: {"": len(self._watchers)})
@@ -96,7 +95,7 @@ class WatchHub:
         name = watcher.request.keyspace
         if not self._watches.allows(name, watcher.weight):
             problem = "this node serves no more watches of the keyspace"
-        elif not self._buffers.allows(name):
+        elif self._buffers.admit(name) is None:
             problem = "the keyspace's watches on this node have too many unread changes"
         else:
             self._watches.add(name, watcher.weight)

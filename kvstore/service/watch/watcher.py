@@ -9,8 +9,8 @@ from typing import Protocol
 import msgspec
 
 from kvstore.base.errors import KVError
+from kvstore.base.pool import Pool
 from kvstore.base.position import UNLISTED, Position
-from kvstore.base.shares import Shares
 from kvstore.service.authenticator import Caller
 from kvstore.wire.stream import Watch
 
@@ -56,7 +56,7 @@ class Watcher:
     )  # fmt: skip
 
     def __init__(
-        self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None], buffers: Shares
+        self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None], buffers: Pool
     ) -> None:
         self._buffers = buffers
         self.held = 0  # bytes that its sink buffers for it

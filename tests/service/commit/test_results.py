@@ -10,6 +10,7 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore import operations as ops
 from kvstore.base.errors import Code, Overloaded
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
@@ -209,7 +210,8 @@ def test_a_commit_across_shards_is_refused_during_an_upgrade(operation):
 @simulated
 async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
     router = SimpleNamespace(require=lambda feature: None)
-    environment = SimpleNamespace(metrics=Metrics(node="n1"))
+    environment = SimpleNamespace(metrics=Metrics(node="n1"), memory=Memory())
+    environment.memory.requests.total = 64 * (handlers.CALL_BYTES + handlers.COPIES * (1 << 20))
     node = handlers.Handlers(
         SimpleNamespace(router=router, environment=environment, spawn=asyncio.create_task, stamp_ms=lambda shard: 0)
     )
@@ -221,7 +223,7 @@ async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
     await asyncio.sleep(2)
     served = [one.results[0] for one in answers if isinstance(one, Results)]
     assert [served.count(keyspace) for keyspace in range(3)] == admitted
-    assert (node._ordinary.calls.used, node._ordinary.bytes.used) == (0, 0)
+    assert (node._calls.used, environment.memory.requests.used) == (0, 0)
 
 
 def test_a_commit_without_results_is_visible_to_the_next_read():

@@ -68,8 +68,7 @@ class World(Steps):
     def limit_calls(self, calls):
         """Lower handlers.CALLS_MAX on the running nodes."""
         for service in self.services.values():
-            for allowance in (service._handlers._ordinary, service._handlers._renewals):
-                allowance.calls._total = calls
+            service._handlers._calls.total = service._handlers._calls.reserve.total = calls
 
     def spawn(self, node, work):
         return self.cluster.machines[node].process.spawn(work, "request")

@@ -3,7 +3,7 @@
 Serve it with aiohttp's `handler_cancellation`, so that a watch or a wait for a lock ends when its client leaves.
 
 Invariant: credentials are checked before a body is read, and a public method takes only a small one.
-Invariant: a keyspace decodes one costly request at a time. Large requests and responses count towards BUFFER_BYTES_MAX.
+Invariant: a keyspace decodes one costly request at a time. Large requests and responses are charged to pools.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from kvstore.api.etcd.transport import gateway_json
 from kvstore.api.etcd.transport.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
-from kvstore.api.http.connection import close_on_eof
+from kvstore.api.http.connection import charge_response, close_on_eof
 from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal
 from kvstore.base.errors import Forbidden, KVError, StorageFault
 from kvstore.base.limits import KIB, MIB
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
-from kvstore.base.shares import Shares
+from kvstore.base.pool import BEGUN, BULK, Hold, Pool
 
 logger = logging.getLogger(__name__)
 
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 BODY_BYTES_MAX = 3 * MIB  # the largest request takes 2 MiB as base64
-BUFFER_BYTES_MAX = 384 * MIB  # per listener; a keyspace gets half
 PARSED_BYTES_MAX = 1 * MIB  # the objects of the largest transaction, apart from its keys and values
 WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
 STOP_SECONDS = 1.0  # for unary calls in flight to finish
@@ -70,7 +70,7 @@ _HTTP_STATUS = {
 
 
 def build_app(
-    endpoint: Endpoint, exporter: Exporter, *, guard: BrowserGuard, bodies: BodyReader, metrics: Metrics, fatal: Fatal
+    endpoint: Endpoint, exporter: Exporter, *, guard: BrowserGuard, memory: Memory, metrics: Metrics, fatal: Fatal
 ) -> web.Application:
     in_flight = InFlight()
 
@@ -84,7 +84,7 @@ def build_app(
             response.force_close()  # the rest of the body is not worth reading
         return response
 
-    gateway = _Gateway(endpoint, bodies, metrics, fatal)
+    gateway = _Gateway(endpoint, memory, metrics, fatal)
     app = web.Application(middlewares=(around,))
     app[IN_FLIGHT] = in_flight
     app.on_response_prepare.append(guard.add_headers)
@@ -112,14 +112,14 @@ def _answer_browser(guard: BrowserGuard, request: web.Request) -> web.Response |
 
 
 class _Gateway:
-    def __init__(self, endpoint: Endpoint, bodies: BodyReader, metrics: Metrics, fatal: Fatal) -> None:
+    def __init__(self, endpoint: Endpoint, memory: Memory, metrics: Metrics, fatal: Fatal) -> None:
         self._endpoint = endpoint
-        self._bodies = bodies
+        self._memory = memory
+        self._bodies = BodyReader(memory.requests)
         self._metrics = metrics
         self._fatal = fatal
         self._running: dict[asyncio.Timeout, Method] = {}
         self._stopping = False
-        self._buffers = Shares(BUFFER_BYTES_MAX)
         self._decoding: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def stop(self, _: web.Application) -> None:
@@ -135,7 +135,11 @@ class _Gateway:
             async with self._calling(method, request) as call:
                 result = await self._handle(method, call, request)
                 size = result.size() if isinstance(result, Composed) else 0
-                with self._holding(call, size, _UNREAD) if size > WHOLE_BYTES else contextlib.nullcontext():
+                with (
+                    _take(self._memory.responses, call, size, BEGUN, _UNREAD)
+                    if size > WHOLE_BYTES
+                    else contextlib.nullcontext()
+                ):
                     return await _respond(call, encode_response(method, result), request, streamed)
         except RpcError as error:
             if not streamed.prepared:
@@ -151,22 +155,11 @@ class _Gateway:
         if gateway_json.is_cheap(body):
             return await method.unary(call, await slices.run(decoding))
         size = 2 * len(body) + min(PARSED_BYTES_MAX, 32 * len(body))  # the body, its values and their objects
-        with self._holding(call, size, errors.TOO_MANY_REQUESTS):
+        with _take(self._memory.requests, call, size, BULK, errors.TOO_MANY_REQUESTS):
             async with self._decoding.setdefault("" if method.public else call.keyspace, asyncio.Lock()):
                 await slices.next()
                 message = await slices.run(decoding)
             return await method.unary(call, message)
-
-    @contextlib.contextmanager
-    def _holding(self, call: Call, size: int, refusal: errors.EtcdError) -> Iterator[None]:
-        if not self._buffers.allows(call.keyspace, size):
-            call.shed()
-            raise refusal()
-        self._buffers.add(call.keyspace, size)
-        try:
-            yield
-        finally:
-            self._buffers.add(call.keyspace, -size)
 
     async def streaming(self, method: Method, request: web.Request) -> web.StreamResponse:
         assert method.streaming is not None
@@ -233,6 +226,13 @@ class _Gateway:
         return RpcError(Status.INTERNAL, "kvstore: internal error; the request may have been applied")
 
 
+def _take(pool: Pool, call: Call, size: int, lane: int, refusal: errors.EtcdError) -> Hold:
+    if (hold := pool.take(call.keyspace, size, lane)) is None:
+        call.shed()
+        raise refusal()
+    return hold
+
+
 async def _respond(
     call: Call, pieces: Iterator[bytes], request: web.Request, streamed: web.StreamResponse
 ) -> web.StreamResponse:
@@ -246,6 +246,7 @@ async def _respond(
             await slices.pause()
         body += piece
     if not streamed.prepared:
+        charge_response(request.transport, call.keyspace, len(body), read=False)
         return web.Response(body=bytes(body), headers=_JSON)
     await streamed.write_eof(bytes(body))
     return streamed

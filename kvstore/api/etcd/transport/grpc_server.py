@@ -45,11 +45,6 @@ def refuse(connection: Http2Connection, stream_id: int, error: RpcError) -> Exch
     return exchange
 
 
-def _shed(call: Call) -> RpcError:
-    call.shed()
-    return errors.TOO_MANY_REQUESTS()
-
-
 class GrpcServer:
     def __init__(self, endpoint: Endpoint, metrics: Metrics, fatal: Callable[[BaseException], None]) -> None:
         self.metrics = metrics
@@ -80,7 +75,7 @@ class GrpcServer:
                 if method.direct is not None:
                     connection.calls[path] = token, call
             if connection.is_full():
-                raise _shed(call)
+                raise errors.shed(call)
         except Exception as error:
             refusal = self.translate(error)
             self.metrics.count_etcd(name, refusal.status.name, None)
@@ -184,7 +179,7 @@ class _Rpc(Exchange):
         self.hold(size)
         if size > STREAM_BYTES and self.connection.is_full():
             self.hold(-size)
-            raise _shed(self.call)
+            raise errors.shed(self.call)
 
     def _fail(self, error: RpcError) -> None:
         if not self.finished:
@@ -258,7 +253,7 @@ class _Unary(_Rpc):
             raise _NOT_UNARY()
         if not self.received_all:
             if self.connection.is_full():
-                raise _shed(self.call)
+                raise errors.shed(self.call)
             if len(buffer) > _LARGE_BYTES:
                 self.connection.request_window(self)
             return b""
@@ -295,7 +290,7 @@ class _Streaming(_Rpc):
         self.hold(len(data))
         self._readable.set()
         if len(self._buffer) > STREAM_BYTES and self.connection.is_full():
-            self._fail(_shed(self.call))
+            self._fail(errors.shed(self.call))
 
     def on_room(self) -> None:
         self._room.set()

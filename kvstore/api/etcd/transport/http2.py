@@ -1,7 +1,8 @@
 """HTTP/2 server connections, with flow control, timeouts and memory limits. Only this module imports ngh2.
 
-Invariant: the streams, request bytes and unsent response bytes of a connection are charged to it. Over
-           CONNECTION_BYTES_MAX it gets no new work; over NODE_BYTES_MAX in total, the largest connection is closed.
+Invariant: the streams, request bytes and unsent response bytes of a connection are charged to the node's pool. Over
+           CONNECTION_BYTES_MAX or its keyspace's share, it gets no new work. If the connections overdraw the pool, the
+           largest is closed.
 Invariant: a connection whose client does not read is not read either, so control frames cannot pile up.
 Invariant: a connection handles a bounded number of frames per loop iteration, so a flood cannot delay Raft.
 Invariant: output beyond one write per loop iteration waits for the turn of the keyspace that the connection uses.
@@ -29,6 +30,7 @@ from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.long_work import Slices
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import BEGUN, SMALL, Hold, Pool
 from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
@@ -37,7 +39,6 @@ STREAMS_MAX = 4_096
 HEADER_BYTES_MAX = 16 * KIB  # a request with more is refused
 DECODED_HEADER_BYTES_MAX = 256 * KIB  # more ends the connection, because skipping headers would corrupt its HPACK table
 CONNECTION_BYTES_MAX = 128 * MIB
-NODE_BYTES_MAX = 384 * MIB
 STREAM_BYTES = 8 * KIB  # charged for a stream's own objects
 SEND_QUEUE_BYTES = 256 * KIB  # a stream has room below this
 UPLOADS_MAX = 16  # requests per connection that may exceed the initial window at once
@@ -76,6 +77,8 @@ Headers = Sequence[tuple[bytes, bytes]]
 
 
 class Turns(Protocol):
+    keyspace: str
+
     def slices(self) -> Slices: ...
 
 
@@ -95,18 +98,22 @@ def _goaway(last_stream: int, code: int, reason: str) -> bytes:
     return _EMPTY_SETTINGS + len(payload).to_bytes(3) + b"\7\0\0\0\0\0" + payload
 
 
-class Http2Pool:
-    """The HTTP/2 connections of a node, and the bytes charged to them."""
+class Http2Server:
+    """The HTTP/2 connections of a node."""
 
-    def __init__(self, metrics: Metrics, release: Callable[[SlotHolder], None]) -> None:
+    def __init__(self, metrics: Metrics, pool: Pool, release: Callable[[SlotHolder], None]) -> None:
         self.metrics = metrics
         self.release = release
         self.connections: dict[Http2Connection, None] = {}
-        self.bytes = 0
+        self.pool = pool
         self._due: list[Http2Connection] = []  # to be flushed
         self.warnings = QuietLog(logger)
         metrics.add_gauge("kvstore_etcd_open", self._counts)
-        metrics.add_gauge("kvstore_etcd_buffer_bytes", lambda: {"": self.bytes})
+        metrics.add_gauge("kvstore_etcd_buffer_bytes", lambda: {"": self.charged_bytes})
+
+    @property
+    def charged_bytes(self) -> int:
+        return sum([one.charged.amount for one in self.connections])
 
     def _counts(self) -> dict[str, float]:
         return {"connections": len(self.connections), "streams": sum(len(one.exchanges) for one in self.connections)}
@@ -142,14 +149,12 @@ class Http2Pool:
             except Exception:  # it runs the streams' callbacks, whose bugs must not stall the other connections
                 logger.exception("an etcd connection failed")
                 connection.abort()
+        self._enforce()
 
-    def record(self, connection: Http2Connection, total: int) -> None:
-        self.bytes += total - connection.recorded
-        connection.recorded = total
-
-    def enforce(self) -> None:
-        while self.bytes > NODE_BYTES_MAX:
-            max(self.connections, key=lambda one: one.recorded).disconnect("the node's buffers are full")
+    def _enforce(self) -> None:
+        """No connection is closed for what the pool's other users hold, which stays within their shares."""
+        while self.pool.used > self.pool.total and self.charged_bytes > self.pool.total // 2:
+            max(self.connections, key=lambda one: one.charged.amount).disconnect("the node's buffers are full")
 
 
 class Exchange:
@@ -197,19 +202,22 @@ class Http2Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(
-        self, pool: Http2Pool, slot: SlotHolder, accept: Callable[[Http2Connection, int, dict[bytes, bytes]], Exchange]
+        self,
+        server: Http2Server,
+        slot: SlotHolder,
+        accept: Callable[[Http2Connection, int, dict[bytes, bytes]], Exchange],
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.exchanges: dict[int, Exchange] = {}
         self.held = 0  # by the exchanges
-        self.recorded = 0  # what the pool has charged
+        self.charged = Hold(server.pool, "")  # as of the last flush
         self.slot = slot
         self.turns: Turns | None = None  # of the latest gRPC call
         self.calls: dict[bytes, tuple[bytes, Call]] = {}  # by direct method: the token and context of its latest call
         self.decoding = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
         self._unsent = 0
-        self._pool = pool
+        self._server = server
         self._accept = accept
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._authority = AuthorityFilter(_is_valid_request)
@@ -232,7 +240,7 @@ class Http2Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._pool.connections[self] = None
+        self._server.connections[self] = None
         self._peer = transport.get_extra_info("peername")
         self._check_timer = self.loop.call_later(CHECK_SECONDS, self._check)
         self._h2.initiate_connection(_SETTINGS)
@@ -242,8 +250,8 @@ class Http2Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
         self._check_timer.cancel()
-        del self._pool.connections[self]
-        self._pool.release(self.slot)
+        del self._server.connections[self]
+        self._server.release(self.slot)
 
     # -- input
 
@@ -266,7 +274,7 @@ class Http2Connection(asyncio.Protocol):
                 self._dispatch()
                 if self._closed:
                     return
-            if self._h2.want_write or self.held > _UNRECORDED_BYTES or self.recorded or not self._reading:
+            if self._h2.want_write or self.held > _UNRECORDED_BYTES or self.charged.amount or not self._reading:
                 self._flush_soon()
         except NGH2Error as error:
             self._fail(error)
@@ -289,7 +297,7 @@ class Http2Connection(asyncio.Protocol):
             elif type(event) is ngh2.SettingsReceived and not self._greeted:
                 self._greeted, self._idle_at = True, self.loop.time() + IDLE_SECONDS
             elif type(event) is ngh2.ConnectionClosed:
-                self._pool.metrics.etcd_connections_dropped += bool(event.error_code)
+                self._server.metrics.etcd_connections_dropped += bool(event.error_code)
                 self._close(self._last_output())
                 return
 
@@ -359,8 +367,14 @@ class Http2Connection(asyncio.Protocol):
         total = self.held + self._unsent
         if total < MIB or self._closed:
             return False
-        self._pool.record(self, total)
-        return total > CONNECTION_BYTES_MAX or self._pool.bytes > NODE_BYTES_MAX
+        self._charge(total)
+        lane = BEGUN if self._unsent >= MIB else SMALL  # a client that does not read is refused first
+        return total > CONNECTION_BYTES_MAX or self.charged.pool.admit(self.charged.keyspace, 0, lane) is None
+
+    def _charge(self, total: int) -> None:
+        if self.turns is not None:
+            self.charged.move(self.turns.keyspace)
+        self.charged.resize(total)
 
     def unsent(self, exchange: Exchange) -> int:
         return self._h2.queued_body_size(exchange.id)
@@ -369,7 +383,8 @@ class Http2Connection(asyncio.Protocol):
         if exchange.finished:
             return False
         if self._unsent < SEND_QUEUE_BYTES or (
-            self._unsent < CONNECTION_BYTES_MAX // 4 and self._h2.queued_body_size(exchange.id) < SEND_QUEUE_BYTES
+            self._unsent < min(CONNECTION_BYTES_MAX // 4, self.charged.pool.total // 8)
+            and self._h2.queued_body_size(exchange.id) < SEND_QUEUE_BYTES
         ):
             return True
         self._blocked[exchange] = None
@@ -418,7 +433,7 @@ class Http2Connection(asyncio.Protocol):
     def _flush_soon(self) -> None:
         if not self._flush_due:
             self._flush_due = True
-            self._pool.flush_soon(self)
+            self._server.flush_soon(self)
 
     def begin_flush(self) -> bytes:
         """What to write now. `end_flush` follows."""
@@ -439,9 +454,8 @@ class Http2Connection(asyncio.Protocol):
             self._resume()
         if not self._closed:
             total = self.held + self._unsent + len(self._input) + self.transport.get_write_buffer_size()
-            if total != self.recorded:
-                self._pool.record(self, total)
-                self._pool.enforce()
+            if total != self.charged.amount:
+                self._charge(total)
 
     def _output(self, size: int) -> bytes:
         """About this many bytes, which the caller must write before any others."""
@@ -588,9 +602,9 @@ class Http2Connection(asyncio.Protocol):
         )
 
     def disconnect(self, reason: str, code: int = ErrorCode.ENHANCE_YOUR_CALM) -> None:
-        self._pool.metrics.etcd_connections_dropped += 1
+        self._server.metrics.etcd_connections_dropped += 1
         text = f"etcd connection from {self._peer} closed: {reason}"
-        self._pool.warnings.warn("closed", text, now=self.loop.time())
+        self._server.warnings.warn("closed", text, now=self.loop.time())
         if self._stalled is None:
             self._close(_goaway(self._last_stream, code, reason))
         else:
@@ -615,7 +629,7 @@ class Http2Connection(asyncio.Protocol):
         if self._closed:
             return
         self._closed = True
-        self._pool.record(self, 0)
+        self.charged.release()
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
         if self._writer is not None:

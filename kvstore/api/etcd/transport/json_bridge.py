@@ -68,6 +68,9 @@ class JsonBridge(Exchange, asyncio.Transport):
         transport = self.connection.transport
         return default if name == "socket" or transport.is_closing() else transport.get_extra_info(name, default)
 
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self.connection  # which is charged for the output
+
     def get_write_buffer_size(self) -> int:
         return self.connection.unsent(self)
 

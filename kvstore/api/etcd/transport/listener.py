@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.api.etcd.transport.grpc_server import GrpcServer, refuse
 from kvstore.api.etcd.transport.grpc_wire import is_grpc
-from kvstore.api.etcd.transport.http2 import Exchange, Http2Connection, Http2Pool
+from kvstore.api.etcd.transport.http2 import Exchange, Http2Connection, Http2Server
 from kvstore.api.etcd.transport.json_bridge import JsonBridge
 from kvstore.api.http.connection import ServerState
 from kvstore.api.http.server import ApiRunner
@@ -33,10 +33,10 @@ _HTTP2_START = b"PRI "
 class EtcdSite(TlsSite):
     """`runner` serves the JSON gateway."""
 
-    def __init__(self, runner: ApiRunner, listener: socket.socket, grpc: GrpcServer, pool: Http2Pool) -> None:
+    def __init__(self, runner: ApiRunner, listener: socket.socket, grpc: GrpcServer, http2: Http2Server) -> None:
         super().__init__(runner, listener)
         self._grpc = grpc
-        self._pool = pool
+        self._http2 = http2
         self._undecided: set[AcceptedSocket] = set()
 
     async def stop(self) -> None:
@@ -69,8 +69,8 @@ class EtcdSite(TlsSite):
         if not start.startswith(_HTTP2_START):
             return super()._protocol(accepted, True)
         if self._tls is not None and self._tls.mode is Phase.REQUIRE and not transport.get_extra_info("ssl_object"):
-            return Http2Connection(self._pool, accepted, self._refuse_plaintext)
-        return Http2Connection(self._pool, accepted, self._route)
+            return Http2Connection(self._http2, accepted, self._refuse_plaintext)
+        return Http2Connection(self._http2, accepted, self._route)
 
     def _route(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, bytes]) -> Exchange:
         if is_grpc(headers):

@@ -1,0 +1,120 @@
+"""Divides a node's limited resource, such as buffer memory or slots, among keyspaces. memory.py sizes the pools.
+
+Invariant: a keyspace gets more for bulk work only while it holds less than remains free, so it leaves room for others.
+Invariant: renewals and finishing steps have a reserve that other work cannot take.
+Invariant: an empty pool grants any amount up to its total.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from weakref import WeakValueDictionary
+
+# Lanes, by urgency. They are plain numbers because looking up an enum member costs as much as a call.
+BULK, BEGUN, SMALL, INTERNAL, RENEWAL, FINISHING = range(6)
+_RATIOS = (1, 3, 7, 7, 7, 7)
+"""By lane, a keyspace may hold this many times what remains free: a half, three quarters or seven eighths of a pool.
+
+So a caller's bulk work leaves room for the small requests of the same keyspace. BEGUN is for bulk work whose refusal
+would waste what has been done.
+"""
+
+
+class Pool:
+    """A keyspace is named by its name or its number, whichever the front end knows."""
+
+    __slots__ = ("_held", "_keyspace_max", "_queues", "_ratio", "_waiting", "reserve", "shed", "total", "used")
+
+    def __init__(self, total: int, *, reserve: int = 0, ratio: int = 1, keyspace_max: int = 0) -> None:
+        """The reserve comes on top of the total. `ratio` multiplies those of the lanes."""
+        self.total = total
+        self.used = 0
+        self.shed = 0  # refusals
+        self.reserve = Pool(reserve) if reserve else None
+        self._ratio = ratio
+        self._keyspace_max = keyspace_max
+        self._held: dict[Hashable, int] = {}  # by keyspace; never 0
+        self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._waiting: list[asyncio.Event] = []  # the head of each queue
+
+    def allows(self, keyspace: Hashable, amount: int = 1, lane: int = BULK) -> bool:
+        """Whether there is room outside the reserve."""
+        free, held = self.total - self.used, self._held.get(keyspace, 0)
+        return amount <= free and held < free * self._ratio * _RATIOS[lane] and not 0 < self._keyspace_max <= held
+
+    def add(self, keyspace: Hashable, amount: int) -> None:
+        """Record use, whether or not it is allowed. A negative amount releases it."""
+        self.used += amount
+        held = self._held.pop(keyspace, 0) + amount
+        assert held >= 0, "more was released than taken"
+        if held:
+            self._held[keyspace] = held
+        if self._waiting and amount < 0:
+            for released in self._waiting:
+                released.set()
+
+    def admit(self, keyspace: Hashable, amount: int = 1, lane: int = BULK) -> Pool | None:
+        """The pool to `add` the amount to: this one or its reserve. None means that the work is shed."""
+        if lane >= RENEWAL and self.reserve is not None and self.reserve.allows(keyspace, amount):
+            return self.reserve
+        if self.allows(keyspace, amount, lane):
+            return self
+        self.shed += 1
+        return None
+
+    def take(self, keyspace: Hashable, amount: int = 1, lane: int = BULK) -> Hold | None:
+        """None means that the work is shed."""
+        pool = self.admit(keyspace, amount, lane)
+        return None if pool is None else Hold(pool, keyspace, amount)
+
+    async def wait(self, keyspace: Hashable, seconds_max: float | None, amount: int = 1) -> Hold | None:
+        """Like `take`, but waits for room first. The callers of one keyspace are served in order."""
+        if keyspace not in self._queues and self.allows(keyspace, amount):
+            return Hold(self, keyspace, amount)
+        try:
+            async with asyncio.timeout(seconds_max), self._queues.setdefault(keyspace, asyncio.Lock()):
+                while not self.allows(keyspace, amount):
+                    self._waiting.append(released := asyncio.Event())
+                    try:
+                        await released.wait()
+                    finally:
+                        self._waiting.remove(released)
+        except TimeoutError:
+            self.shed += 1
+            return None
+        return Hold(self, keyspace, amount)
+
+
+class Hold:
+    """An amount of a pool, taken without asking. A `with` block releases it, and releasing it again does nothing."""
+
+    __slots__ = ("amount", "keyspace", "pool")
+
+    def __init__(self, pool: Pool, keyspace: Hashable, amount: int = 0) -> None:
+        self.pool = pool
+        self.keyspace = keyspace
+        self.amount = amount
+        if amount:
+            pool.add(keyspace, amount)
+
+    def resize(self, amount: int) -> None:
+        if amount != self.amount:
+            self.pool.add(self.keyspace, amount - self.amount)
+            self.amount = amount
+
+    def move(self, keyspace: Hashable) -> None:
+        """Count the amount towards another keyspace."""
+        if keyspace != self.keyspace:
+            self.pool.add(self.keyspace, -self.amount)
+            self.pool.add(keyspace, self.amount)
+            self.keyspace = keyspace
+
+    def release(self) -> None:
+        self.resize(0)
+
+    def __enter__(self) -> Hold:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.resize(0)
