@@ -1,7 +1,7 @@
 """A node's memory budget, and every size that follows from it.
 
-What the budget leaves above BASE_BYTES is divided by the percentages below. Caches and queues stop growing at their
-limits in limits.py, beyond which more would not help.
+What the budget leaves above BASE_BYTES is divided by the percentages below. Caches and queues also have limits of
+their own, beyond which more would not help.
 
 Invariant: the sizes depend on the budget alone, never on the machine. None of them decides a result in apply, so
            nodes with different budgets hold the same data.
@@ -40,6 +40,14 @@ class Memory:
 
         self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it
         self.event_bytes_max = min(limits.ETCD_EVENTS_BYTES_MAX, self.responses.total // 3)
+
+        self.table_bytes_max = min(limits.MEMTABLE_BYTES_MAX, 11 * percent)  # a flush needs as much again for its pages
+        self.record_cache_bytes = min(limits.RECORD_CACHE_BYTES, 4 * percent)
+        self.overlay_cache_bytes = max(16 * MIB, 2 * percent)  # two overlays, or scans would evict each other's
+        self.recent_changes_bytes = 2 * percent
+        self.log_cache_bytes = min(limits.LOG_CACHE_BYTES, 2 * percent)
+        self.journal_bytes_max = min(limits.JOURNAL_BYTES_MAX, limits.JOURNAL_STORE_BYTES + 3 * percent)
+        self.unapplied_bytes_max = min(limits.UNAPPLIED_BYTES_MAX, percent // 4)  # per replica
 
     @property
     def pools(self) -> dict[str, Pool]:

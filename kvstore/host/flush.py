@@ -17,7 +17,8 @@ from bisect import bisect_left
 from collections.abc import Mapping
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import LOG_KEEP_BYTES, MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, MIB, SNAPSHOT_LOG_KEEP_BYTES
+from kvstore.base.limits import LOG_KEEP_BYTES, MEMTABLE_COMMANDS_MAX, MIB, SNAPSHOT_LOG_KEEP_BYTES
+from kvstore.base.pool import BULK
 from kvstore.host.core import HostCore
 from kvstore.host.merge_apply import MergeApply
 from kvstore.replica.environment import Environment
@@ -29,7 +30,6 @@ from raft import SnapshotMeta
 
 logger = logging.getLogger(__name__)
 
-FLUSH_BYTES = MEMTABLE_BYTES_MAX // 2
 FLUSH_COMMANDS = MEMTABLE_COMMANDS_MAX // 2
 TRIMMED_LOG_BYTES = MIB  # replaces LOG_KEEP_BYTES when disk space is reclaimed
 PUT_OFF_INTERVALS = 5
@@ -56,9 +56,12 @@ class Flusher:
 
     def tick(self, now_ms: int) -> None:
         """Flush on request, when the memtables are large, or when the interval has passed."""
+        environment, work = self.environment, self.environment.work
+        if work.unflushed and not environment.memtable_is_full(BULK):
+            work.behind |= work.unflushed
+            work.unflushed.clear()
         if self.in_flight:
             return
-        environment = self.environment
         if self._is_due(now_ms):
             self._next_ms = now_ms + environment.config.flush_interval_ms
             environment.flush_wanted = False  # callers that need a later flush set it again
@@ -67,7 +70,8 @@ class Flusher:
     def _is_due(self, now_ms: int) -> bool:
         environment = self.environment
         store = environment.state_store
-        if environment.flush_wanted or store.table_bytes > FLUSH_BYTES or store.table_commands > FLUSH_COMMANDS:
+        flush_bytes = environment.memory.table_bytes_max // 2
+        if environment.flush_wanted or store.table_bytes > flush_bytes or store.table_commands > FLUSH_COMMANDS:
             return True
         if store.frees_pages:
             return True

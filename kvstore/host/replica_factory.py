@@ -25,6 +25,7 @@ def make_replica(
         heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
         tick_ms=config.tick_ms,
         lease_reads=config.read_mode == ReadMode.LEASE,
+        committed_bytes_max=environment.memory.unapplied_bytes_max,
         spare_heartbeats=True,
         late_commits=True,
         shared_rounds=True,

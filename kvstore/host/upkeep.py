@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB
-from kvstore.replica.backlog import BULK
+from kvstore.base.pool import BULK
 from kvstore.replica.countdown import DAMAGED_RETRY_MS, LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.footprints import read_key, read_lease
@@ -147,9 +147,6 @@ class Upkeep:
         countdown, leases = replica.countdown, replica.lease_clock
         if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
             self._is_due(replica, now_ms + 1, now_ms)
-            if replica.committed:
-                self._environment.work.behind[replica.group] = None
-                self._mark(replica)
         expires = _may_propose(replica) and bool(state.timers.elapsed) and state.deletion is None
         if _may_propose(replica):
             staged = len(replica.proposals.staged)

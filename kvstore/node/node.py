@@ -52,7 +52,7 @@ from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
 from kvstore.node.member_file import MemberFile
 from kvstore.node.replacement import ReplacementUpkeep, set_aside_if_safe
-from kvstore.node.wiring import NodeEvents, start_modules
+from kvstore.node.wiring import NodeEvents, limit_stores, start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
@@ -506,6 +506,7 @@ class Node:
             state_store=stores.state,
             cluster_version=self._credentials.begin(stored.set_cluster_version),
         )
+        limit_stores(stores, environment.memory)
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.disk_health = load_health(stores.health_file, self.clock.wall_ms)
         add_rewrites(environment.disk_health, stores.rewrites)

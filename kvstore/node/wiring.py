@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvstore.admin.merges import MergeAdmin
+from kvstore.base.memory import Memory
+from kvstore.node.components import NodeStores
 from kvstore.node.gossip import NodeGossip
 from kvstore.operations import Batch, Txn
 from kvstore.operations.snapshots import CheckCut, KeepHistory, RenewSnapshot, TakeCut, TakeSnapshot
@@ -22,6 +24,7 @@ from kvstore.service.handlers import Handlers
 from kvstore.service.lease_sweeper import LeaseSweeper
 from kvstore.service.shards import Shards
 from kvstore.service.snapshots import Snapshots
+from kvstore.state.past_scan import limit_overlays
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,12 @@ class NodeEvents:
 
     def on_address(self) -> None:
         self.coordinator.connect()
+
+
+def limit_stores(stores: NodeStores, memory: Memory) -> None:
+    stores.log.limit_memory(cache_bytes=memory.log_cache_bytes, journal_bytes=memory.journal_bytes_max)
+    stores.state.limit_memory(cache_bytes=memory.record_cache_bytes)
+    limit_overlays(stores.state, memory.overlay_cache_bytes)
 
 
 def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:

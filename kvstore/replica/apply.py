@@ -4,6 +4,7 @@ Invariant: entries are applied once, in order; `state.applied_index` and Raft's 
            except in a witness.
 Invariant: the commit index is persisted soon after a membership change, split or merge step is applied. Recovery from
            a lost majority (kvstore/recovery) truncates a log at such an entry unless it is known to be committed.
+Invariant: a follower applies no writes while the memory tables are full. Its log still grows, on disk.
 Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
 """
 
@@ -12,7 +13,8 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KIB, MEMTABLE_BYTES_MAX, SLICE_SECONDS
+from kvstore.base.limits import KIB, SLICE_SECONDS
+from kvstore.base.pool import BULK, SMALL
 from kvstore.operations import Failure, Result
 from kvstore.replica import read_path
 from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
@@ -66,7 +68,8 @@ class Applier:
                 if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
                     environment.work.behind[replica.group] = None
                     break
-                if deleting and _awaits_flush(replica):
+                full = environment.memtable_is_full(BULK if large else SMALL)
+                if full and _awaits_flush(replica, entry, deleting=deleting):
                     break
                 began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, entry):
@@ -204,12 +207,16 @@ def _pass_over(replica: Replica) -> None:
     replica.committed.clear()
 
 
-def _awaits_flush(replica: Replica) -> bool:
-    """A large delete's small entries would fill the memory of a follower with a slower disk than the leader's."""
-    environment = replica.environment
-    if environment.state_store.table_bytes <= MEMTABLE_BYTES_MAX:
+def _awaits_flush(replica: Replica, entry: Entry, *, deleting: bool) -> bool:
+    """Whether an entry has to wait for room in the full memory tables.
+
+    Those that this replica proposed were admitted and may be renewals, so they pass. The steps of a large delete do
+    not, because they are much smaller than their effect.
+    """
+    proposed = replica.proposals.proposed
+    if not entry.data or entry.kind == _CONF_CHANGE or (proposed and proposed[0].index == entry.index and not deleting):
         return False
-    environment.work.upkeep_wanted[replica.group] = None  # host/upkeep.py resumes it
+    replica.environment.work.unflushed[replica.group] = None
     return True
 
 

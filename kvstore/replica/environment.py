@@ -21,7 +21,7 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import NodeHealth
-from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
+from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
@@ -110,6 +110,8 @@ class WorkLists:
     """A CommitMerge waits for the local source. Filled and drained by `Replica.note_held`; host/core retries them."""
     behind: dict[int, None] = field(default_factory=dict)
     """Out of budget in this iteration. Filled by apply and read_path; drained by host/core."""
+    unflushed: dict[int, None] = field(default_factory=dict)
+    """Apply waits for room in the memory tables. Filled by apply; drained by host/flush."""
     bulk_reading: dict[int, None] = field(default_factory=dict)
     """Bulk reads wait for a turn. Filled by read_path; drained by host/core."""
     upkeep_wanted: dict[int, None] = field(default_factory=dict)
@@ -200,7 +202,8 @@ class Environment:
 
     def memtable_is_full(self, lane: int) -> bool:
         store, part = self.state_store, BULK_MEMTABLE_PART if lane == BULK else 1
-        return store.table_bytes > part * MEMTABLE_BYTES_MAX or store.table_commands > part * MEMTABLE_COMMANDS_MAX
+        bytes_max = self.memory.table_bytes_max
+        return store.table_bytes > part * bytes_max or store.table_commands > part * MEMTABLE_COMMANDS_MAX
 
     def address_of(self, node: str | None) -> NodeAddress | None:
         return self.addresses.get(node) if node is not None else None

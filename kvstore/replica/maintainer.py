@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MEMTABLE_BYTES_MAX, MIB
+from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MIB
 from kvstore.base.pool import FINISHING
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.replica.environment import Environment
@@ -33,7 +33,7 @@ from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
 FULL_DISK = Compact(FULL_DISK_HISTORY_MS, MIB)
-DELETE_MEMTABLE_BYTES_MAX = MEMTABLE_BYTES_MAX * 3 // 4  # below the size at which any write is refused
+DELETE_MEMTABLE_PART = 0.75  # below the size at which any write is refused
 
 
 class Maintainer:
@@ -79,7 +79,8 @@ class Maintainer:
 
         One at a time: the event loop serves other shards while a step commits.
         """
-        if not self.pending(DeleteMore) and self._environment.state_store.table_bytes <= DELETE_MEMTABLE_BYTES_MAX:
+        bytes_max = DELETE_MEMTABLE_PART * self._environment.memory.table_bytes_max
+        if not self.pending(DeleteMore) and self._environment.state_store.table_bytes <= bytes_max:
             self.stage(state, DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:

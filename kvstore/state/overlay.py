@@ -112,7 +112,8 @@ class Overlay:
 class OverlayCache:
     """The most recently used overlays of a node, so that a page reads only the history added since the last one."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        self._bytes_max = min(bytes_max, CACHE_BYTES_MAX)
         self._shards: dict[Overlay, Hashable] = {}
 
     def find(self, shard: Hashable, fresh: Overlay, focus: bytes, *, reverse: bool) -> Overlay:
@@ -123,7 +124,7 @@ class OverlayCache:
                 found = one
         self._shards.pop(found, None)
         size = OVERLAY_BYTES_MAX + sum(one.size for one in self._shards)
-        while size > CACHE_BYTES_MAX or len(self._shards) >= CACHE_OVERLAYS_MAX:
+        while size > self._bytes_max or len(self._shards) >= CACHE_OVERLAYS_MAX:
             oldest = next(iter(self._shards))
             size -= oldest.size
             del self._shards[oldest]

@@ -32,6 +32,11 @@ def scan_at(scan: ScanAt, shard: Executor, past: HistoryReader) -> PageAt | Fail
     return None if overlay is None else page_at(scan, bounds, shard, overlay)
 
 
+def limit_overlays(store: ShardData, bytes_max: int) -> None:
+    """Size the cache that the shards of this store share."""
+    _caches[store] = OverlayCache(bytes_max)
+
+
 def overlay_at(revision: int, focus: bytes, shard: Executor, past: HistoryReader, *, reverse: bool) -> Overlay | None:
     """An overlay that serves `focus`, or None if the caller must repeat the read to load more history."""
     fresh = Overlay(*shard.user_bounds, revision)

@@ -298,7 +298,7 @@ async def test_leaders_change_all_the_time(cluster: LocalCluster, prometheus: Pr
 async def test_more_comes_in_than_is_taken(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """The limit of the memory table is lowered so that no write fits."""
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreOverloaded", "KvstoreHeavyKeyspace"):
-        patch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", -1)
+        patch.setattr("kvstore.replica.environment.MEMTABLE_COMMANDS_MAX", -1)
         await prometheus.wait_firing("KvstoreOverloaded", await cluster.leader())
         await prometheus.wait_firing("KvstoreHeavyKeyspace")
     await prometheus.wait_quiet("KvstoreOverloaded", "KvstoreHeavyKeyspace")

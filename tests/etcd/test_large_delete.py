@@ -11,7 +11,8 @@ from kvstore.base.key_ranges import prefix_end
 from kvstore.host import upkeep
 from kvstore.node.components import NodeStores
 from kvstore.operations import Put
-from kvstore.replica import apply, maintainer
+from kvstore.replica import maintainer
+from kvstore.replica.environment import Environment
 from kvstore.state import conditional, large_delete, nested
 from kvstore.state.maintenance import Compact
 from kvstore.testing.polling import eventually
@@ -145,11 +146,19 @@ def test_it_completes_across_a_leader_change_and_a_restart_while_renewals_go_on(
             assert len(client.call("Range", **keys, revision=revision, serializable=True).kvs) == 3 * KEYS
 
 
-@pytest.mark.parametrize("limit", [(maintainer, "DELETE_MEMTABLE_BYTES_MAX"), (apply, "MEMTABLE_BYTES_MAX")])
-def test_it_waits_for_room_in_the_memtable_and_completes_without_its_caller(etcd, etcd_cluster, prefix, limit):
+@pytest.mark.parametrize("step", ["propose", "apply"])
+def test_it_waits_for_room_in_the_memtable_and_completes_without_its_caller(etcd, etcd_cluster, prefix, step):
     keys, revision = fill(etcd, prefix)
+
+    def is_deleting(environment):
+        replicas = etcd_cluster.nodes[environment.config.name].host.core.replicas.values()
+        return any(one.state.deletion for one in replicas)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(*limit, -1)
+        if step == "propose":
+            patch.setattr(maintainer, "DELETE_MEMTABLE_PART", -1)
+        else:
+            patch.setattr(Environment, "memtable_is_full", lambda environment, _: is_deleting(environment))
         with etcd.stream("DeleteRange") as caller:
             caller.send(**keys)
             caller.finish()

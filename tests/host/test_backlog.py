@@ -99,15 +99,15 @@ async def test_each_lane_has_its_allowance_beside_a_full_window(monkeypatch):
 
 
 @simulated
-async def test_bulk_writes_stop_before_the_memory_table_is_full_and_renewals_never_do(monkeypatch):
+async def test_bulk_writes_stop_before_the_memory_table_is_full_and_renewals_never_do():
     async with World(nodes=1) as world:
         leader = await leader_with_lease(world)
         await leader.put(b"large", bytes(MIB))
         used = leader.environment.state_store.table_bytes
-        monkeypatch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", used + 10_000)
+        leader.environment.memory.table_bytes_max = used + 10_000
         assert is_shed(leader.mutate(batch()))
         assert isinstance(await leader.put(b"k", b"v"), Results)
-        monkeypatch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", used // 2)
+        leader.environment.memory.table_bytes_max = used // 2
         assert is_shed(leader.put(b"k", b"v"))
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
 

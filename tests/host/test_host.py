@@ -184,9 +184,9 @@ async def test_overloaded_at_each_bound(monkeypatch: pytest.MonkeyPatch) -> None
             patch.setattr(reads_module, "PENDING_READS_MAX", 0)
             assert await code_of(leader.get(b"k")) == Code.OVERLOADED
         assert isinstance(await leader.put(b"k", b"v"), Results)
-        for limit in ("MEMTABLE_BYTES_MAX", "MEMTABLE_COMMANDS_MAX"):
+        for limit in ((leader.environment.memory, "table_bytes_max"), (environment_module, "MEMTABLE_COMMANDS_MAX")):
             with monkeypatch.context() as patch:
-                patch.setattr(environment_module, limit, 0)
+                patch.setattr(*limit, 0)
                 assert await code_of(leader.put(b"k", b"v")) == Code.OVERLOADED
         assert isinstance(await leader.put(b"k", b"v"), Results)
 

@@ -2,12 +2,13 @@
 
 They spare most reads of history, and bridge short delays in keyspaces that have none.
 
-Invariant: the buffer holds at most BYTES_MAX, over all keyspaces.
+Invariant: the buffer holds at most BYTES_MAX, or less on a node with little memory, over all keyspaces.
 Invariant: only the keyspace that holds the most loses changes early.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import deque
 from itertools import islice
@@ -25,7 +26,8 @@ _Chain = deque[tuple[Delta, int]]
 
 
 class Recent:
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: float = math.inf) -> None:
+        self._bytes_max = min(BYTES_MAX, bytes_max)
         self.size = 0
         self._chains: dict[int, dict[tuple[bytes, bytes], _Chain]] = {}  # by keyspace and range
         self._order: dict[int, deque[tuple[float, tuple[bytes, bytes]]]] = {}  # by keyspace, oldest first
@@ -33,7 +35,7 @@ class Recent:
 
     def add(self, keyspace: int, delta: Delta, now: float) -> None:
         size = OVERHEAD_BYTES + len(delta.start) + len(delta.end) + size_of(delta.changes)
-        if size > BYTES_MAX:
+        if size > self._bytes_max:
             return  # it would displace everything, and then itself; watchers read it from history
         bounds = (delta.start, delta.end)
         chains = self._chains.setdefault(keyspace, {})
@@ -47,7 +49,7 @@ class Recent:
         self._sizes[keyspace] = self._sizes.get(keyspace, 0) + size
         self.size += size
         self._expire(keyspace, now)
-        while self.size > BYTES_MAX:
+        while self.size > self._bytes_max:
             self._drop_oldest(max(self._sizes, key=self._sizes.__getitem__))
 
     def trim(self, now: float) -> None:

@@ -33,7 +33,7 @@ COMMIT_SECONDS = 0.002  # how long a commit index waits for an append to carry i
 
 class Tail:
     def __init__(self, host: HostDriver, router: ShardRouter, publish: Callable[[int, list[Delta]], None]) -> None:
-        self.recent = Recent()
+        self.recent = Recent(host.environment.memory.recent_changes_bytes)
         self._host = host
         self._router = router
         self._publish = publish

@@ -140,6 +140,7 @@ class JournaledEnv:
         self._on_stored = on_stored
         self._pacer = pacer
         self._store_bytes = store_bytes
+        self.backlog_bytes_max = JOURNAL_BYTES_MAX
         self._queued_bytes = 0
         self._pending: deque[_Submission] = deque()  # submitted to the journal thread
         self._pending_bytes = 0
@@ -289,7 +290,7 @@ class JournaledEnv:
         assert not self._closed, "work was submitted to a closed store"
         if self._failed:
             return
-        if self._held or self._pending_bytes + self._unstored_bytes > JOURNAL_BYTES_MAX:
+        if self._held or self._pending_bytes + self._unstored_bytes > self.backlog_bytes_max:
             self._held.append((submission, done))
             return
         self._pending.append(submission)

@@ -112,6 +112,9 @@ class EnvLogStore(ABC):
     def is_writing(self) -> bool:
         return self.journaled.is_storing
 
+    def limit_memory(self, *, cache_bytes: int, journal_bytes: int) -> None:
+        self._cache_bytes_max, self.journaled.backlog_bytes_max = cache_bytes, journal_bytes
+
     # -- the node
 
     def node_identity(self) -> NodeIdentity | None:

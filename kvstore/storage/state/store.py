@@ -359,6 +359,9 @@ class EnvStateStore(ABC):
     def table_bytes(self) -> int:
         return self._tables.size_bytes
 
+    def limit_memory(self, *, cache_bytes: int) -> None:
+        self._cache.bytes_max = cache_bytes
+
     @property
     def cached_bytes(self) -> int:
         """The size of the record cache."""

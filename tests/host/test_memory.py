@@ -1,0 +1,56 @@
+"""A node whose state file stalls keeps its unflushed state within the budget, and catches up afterwards."""
+
+import asyncio
+
+from kvstore.base.errors import Code
+from kvstore.base.limits import MIB
+from kvstore.base.memory import BUDGET_BYTES_MIN
+from kvstore.operations.leases import GrantLease, RenewLease
+from kvstore.wire.stream import Results
+from tests.replica.world import World, simulated
+
+VALUE = bytes(MIB // 2)
+
+
+def stall_flushes(node):
+    """Return the function that ends the stall."""
+    write, waiting = node.states.write_frozen, []
+    node.states.write_frozen = lambda *arguments, **options: waiting.append((arguments, options))
+
+    def resume():
+        node.states.write_frozen = write
+        for arguments, options in waiting:
+            write(*arguments, **options)
+
+    return resume
+
+
+@simulated
+async def test_a_follower_stops_applying_but_still_stores_entries():
+    async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        sick, other = world.others(leader)
+        memory, resume = sick.environment.memory, stall_flushes(sick)
+        await other.crash()
+        for number in range(3 * memory.table_bytes_max // len(VALUE)):
+            assert isinstance(await leader.put(b"%d" % number, VALUE), Results)
+            await asyncio.sleep(0.05)
+        assert memory.table_bytes_max // 2 < sick.states.table_bytes <= memory.table_bytes_max
+        assert sum(len(entry.data) for entry in sick.replica.committed) < memory.unapplied_bytes_max + MIB
+        await asyncio.sleep(30)  # long enough to hibernate
+        resume()
+        await world.until(lambda: sick.replica.state.applied_index == leader.replica.state.applied_index)
+        assert sick.replica.state.revision == leader.replica.state.revision
+
+
+@simulated
+async def test_a_leader_refuses_writes_but_still_renews_leases():
+    async with World(nodes=1, memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        await leader.mutate(GrantLease(0, 7, 60_000))
+        stall_flushes(leader)
+        for number in range(20):
+            await leader.put(b"%d" % number, VALUE)
+        leader.environment.memory.table_bytes_max = MIB  # as if other shards had filled the tables
+        assert (await leader.put(b"k", b"v")).code == Code.OVERLOADED
+        assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
