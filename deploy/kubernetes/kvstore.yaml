@@ -111,6 +111,7 @@ spec:
             - {name: KVSTORE_TLS_CERT, value: /etc/kvstore/node.crt}
             - {name: KVSTORE_TLS_KEY, value: /etc/kvstore/node.key}
             - {name: KVSTORE_LOG_FORMAT, value: "json"}
+            - {name: KVSTORE_MEMORY, value: "1Gi"}
             - {name: KVSTORE_START_TIMEOUT_MS, value: "600000"}
             - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE)"}
             - {name: KVCTL_CA_FILE, value: /etc/kvstore/ca.crt}

@@ -9,6 +9,8 @@ import pytest
 import yaml
 
 from kvstore import __version__
+from kvstore.base.limits import GIB, MIB
+from kvstore.cli.server.host_memory import parse_size
 from kvstore.cli.server.settings import SETTINGS
 from tests.deploy.chart import CHART, MANIFEST, ROOT, ZONE, needs, render, template
 
@@ -75,6 +77,25 @@ def test_conflicting_values_are_refused(values, message):
     done = template(values)
     assert done.returncode == 1
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "budget"),
+    [
+        ({}, GIB),
+        ({"resources": {"requests": {"memory": 2 * GIB}}}, 2 * GIB),
+        ({"resources": {"requests": {"memory": "128Mi"}}}, 256 * MIB),
+        ({"resources": {"requests": {"memory": "260Mi"}}}, 260 * MIB),
+        ({"resources": {"requests": {"memory": "260M"}}}, 256 * MIB),
+        ({"resources": {"requests": None}}, None),
+        ({"resources": {"limits": {"memory": "2Gi"}}}, None),
+        ({"resources": {"limits": {"memory": "2Gi"}}, "settings": {"memory": "512MiB"}}, 512 * MIB),
+    ],
+)
+def test_the_budget_follows_the_request_unless_the_cgroup_has_a_limit(values, budget):
+    (container,) = render(values)["StatefulSet/kvstore"]["spec"]["template"]["spec"]["containers"]
+    found = [parse_size(one["value"]) for one in container["env"] if one["name"] == "KVSTORE_MEMORY"]
+    assert found == ([budget] if budget else [])
 
 
 def test_only_the_init_container_has_an_api_token():

@@ -67,6 +67,7 @@ storage:
   className: ""  # the default class. With zones, it needs volumeBindingMode: WaitForFirstConsumer
 
 # A node uses little more than one core. A CPU limit stalls its event loop, which causes elections.
+# Its memory budget is 3/4 of the memory limit or, without one, the request. settings.memory overrides both.
 resources:
   requests: {cpu: "1", memory: 1Gi}
 # A node serves for 5 s while Services drop it, then transfers its leaderships and finishes requests in flight.

@@ -105,3 +105,13 @@ spec:
       volumes:
         - {{ include "kvstore.clientVolume" (list .root "") | nindent 10 | trim }}
 {{- end }}
+
+{{- /* The request, but at least the smallest budget. Under a limit, nothing: the node reads that from its cgroup. */}}
+{{- define "kvstore.memory" -}}
+{{- $request := dig "requests" "memory" "" .Values.resources }}
+{{- if and $request (not (dig "limits" "memory" "" .Values.resources)) }}
+{{- $text := toJson $request | trimAll "\"" }}
+{{- $small := and (regexMatch "^[0-9]+Mi?$" $text) (le (regexFind "[0-9]+" $text | atoi) (ternary 256 268 (hasSuffix "i" $text))) }}
+{{- ternary "256Mi" $text $small }}
+{{- end }}
+{{- end }}

@@ -110,7 +110,9 @@ spec:
             - {name: KVSTORE_TLS_CA, value: {{ $tls }}/ca.crt}
             - {name: KVSTORE_TLS_CERT, value: {{ $tls }}/{{ $pair }}.crt}
             - {name: KVSTORE_TLS_KEY, value: {{ $tls }}/{{ $pair }}.key}
-            {{- range $key, $value := mergeOverwrite (dict "log-format" "json" "start-timeout-ms" 600000) .Values.settings }}
+            {{- $defaults := dict "log-format" "json" "start-timeout-ms" 600000 }}
+            {{- with include "kvstore.memory" . }}{{ $_ := set $defaults "memory" . }}{{ end }}
+            {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
             {{- /* toJson, because Helm would print a large number with an exponent. */}}
             - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
             {{- end }}
