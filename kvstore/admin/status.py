@@ -71,6 +71,7 @@ class NodeStatus:
             "disk": self._disk.describe(),
             "health": environment.health.record.describe() | self._health.describe(),
             "store_time": time_offsets(self._host.core)._asdict(),
+            "memory": environment.memory.describe(),
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
             "inconsistent_shards": self._consistency.findings(),

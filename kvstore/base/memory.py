@@ -10,6 +10,8 @@ Invariant: at BUDGET_BYTES_MIN, a request or stream reply of the largest size fi
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.pool import Pool
@@ -27,6 +29,7 @@ class Memory:
     def __init__(self, budget: int = BUDGET_BYTES_DEFAULT) -> None:
         assert budget >= BUDGET_BYTES_MIN
         self.budget = budget
+        self.anonymous_bytes: Callable[[], int | None] = lambda: None  # set by a program that owns its process
         percent = (budget - BASE_BYTES) // 100
 
         self.requests = Pool(10 * percent, reserve=2 * percent)
@@ -59,3 +62,10 @@ class Memory:
             "responses": self.responses,
             "watches": self.watches,
         }
+
+    def describe(self) -> dict[str, object]:
+        pools = {
+            name: {"used_bytes": pool.used, "size_bytes": pool.total, "shed": pool.shed}
+            for name, pool in self.pools.items()
+        }
+        return {"budget_bytes": self.budget, "used_bytes": self.anonymous_bytes(), "pools": pools}

@@ -214,6 +214,9 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "How far the store's time is ahead of or behind the clocks, at most, in the shards that the node leads.",
     ),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
+    "kvstore_memory_budget_bytes": ("", "The node's memory budget, from --memory."),
+    "kvstore_pool_bytes": ("pool,kind", "The pools that buffers take their memory from: used, size."),
+    "kvstore_pool_shed": ("pool", "Work that was refused because a pool, or its keyspace's share of it, was full."),
     "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
     "kvstore_keyspace_cost": ("keyspace", "Work that this node's replicas accepted. Writing one small key costs 1."),
     "kvstore_keyspace_shed_cost": ("keyspace", "Cost of the work that this node refused for overload or a rate limit."),
@@ -287,6 +290,7 @@ _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as coun
         "kvstore_keyspace_shed_cost",
         "kvstore_output_dropped_lines",
         "kvstore_peer_bytes",
+        "kvstore_pool_shed",
         "kvstore_scrub_bytes",
         "kvstore_scrub_passes",
     }

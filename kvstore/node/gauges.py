@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.base.clock import Clock
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
 from kvstore.storage.log.store import EnvLogStore
@@ -23,6 +24,7 @@ class Links(Protocol):
 
 def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLogStore, state: EnvStateStore) -> None:
     replicas = host.core.replicas
+    _add_pool_gauges(metrics, host.environment.memory)
     metrics.add_gauge(
         "kvstore_queue_bytes",
         lambda: {
@@ -47,6 +49,14 @@ def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLo
             "received": sum(stats.bytes_received for stats in links.stats().values()),
         },
     )
+
+
+def _add_pool_gauges(metrics: Metrics, memory: Memory) -> None:
+    pools = memory.pools.items()
+    metrics.add_gauge("kvstore_memory_budget_bytes", lambda: {"": memory.budget})
+    metrics.add_gauge("kvstore_pool_bytes", lambda: {f"{name},used": pool.used for name, pool in pools})
+    metrics.add_gauge("kvstore_pool_bytes", lambda: {f"{name},size": pool.total for name, pool in pools})
+    metrics.add_gauge("kvstore_pool_shed", lambda: {name: pool.shed for name, pool in pools})
 
 
 def add_tls_gauge(metrics: Metrics, tls: NodeTls | None, clock: Clock) -> None:

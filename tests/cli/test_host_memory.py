@@ -11,6 +11,8 @@ from kvstore.cli.server import host_memory
 from kvstore.cli.server.host_memory import available_bytes, parse_size
 from kvstore.cli.server.host_plan import plan_host
 from kvstore.cli.server.settings import resolve
+from kvstore.client import Put
+from kvstore.testing.process_cluster import ProcessCluster
 
 
 def settings(variables=None, config_file=None, **flags):
@@ -81,3 +83,16 @@ def test_the_lowest_limit_counts(tmp_path, monkeypatch, groups, files, expected)
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert available_bytes(tmp_path) == expected
+
+
+@pytest.mark.slow
+async def test_a_node_reports_its_budget_and_serves_the_largest_requests_with_the_smallest(tmp_path):
+    async with ProcessCluster(tmp_path, 1, flags=["--memory=256MiB"]) as cluster, cluster.client(timeout=60) as kv:
+        value = os.urandom(MIB)
+        for first in range(0, 15, 3):
+            await kv.batch([Put(0, b"%d" % number, value) for number in range(first, first + 3)])
+        assert await kv.get_many([b"%d" % number for number in range(15)]) == [value] * 15
+        memory = (await cluster.ask("n1", "GET", "/v1/status"))["memory"]
+        assert 15 * MIB < memory["used_bytes"] < memory["budget_bytes"] == 256 * MIB
+        assert {pool["shed"] for pool in memory["pools"].values()} == {0}
+        assert b'kvstore_pool_bytes{kind="size",pool="renewals"}' in await cluster.ask("n1", "GET", "/metrics")

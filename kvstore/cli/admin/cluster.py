@@ -85,7 +85,7 @@ async def status(target: Target) -> None:
         )
         return
     print_table(
-        ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", "VERSION"),
+        ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", ">MEMORY", "VERSION"),
         [_node_row(view, one, shards, replacing) for view, one in zip(views, reached, strict=True)],
     )
     missing = [view.name for view in views if not view.up and view.name not in replacing]
@@ -162,6 +162,7 @@ def _node_row(
         state = str(reached.member["state"])
     led = view.leads if view.raw else [shard.id for shard in shards if shard.leader == view.name]
     leads = ", ".join(str(shard) for shard in led[:8]) + (" …" if len(led) > 8 else "")
+    memory = [_number(view.raw.get("memory"), name) for name in ("used_bytes", "budget_bytes")]
     return (
         view.name,
         state,
@@ -171,6 +172,7 @@ def _node_row(
         duration_text(view.uptime_seconds),
         bytes_text(_number(view.raw.get("log"), "used_bytes")),
         bytes_text(_number(view.raw.get("state"), "used_bytes")),
+        " / ".join(bytes_text(size) for size in memory if size is not None),
         view.version,
     )
 

@@ -46,6 +46,15 @@ def available_bytes(root: Path = Path("/")) -> int:
     return int(min([MACHINE_PART * machine, *(CGROUP_PART * limit for limit in _cgroup_limits(root))]))
 
 
+def anonymous_bytes() -> int | None:
+    """What the budget bounds: this process's resident memory, without mapped files. None without /proc."""
+    try:
+        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    except OSError:
+        return None
+    return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
 def _cgroup_limits(root: Path) -> Iterator[int]:
     """Of this process's cgroup and its ancestors. A container may see its own as the root of the hierarchy."""
     try:

@@ -28,6 +28,7 @@ import click
 
 from kvstore.base.errors import NodeRemoved, StartRefused, StorageFault
 from kvstore.cli.server import logs
+from kvstore.cli.server.host_memory import anonymous_bytes
 from kvstore.cli.server.root_token_file import reload_root_tokens
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
@@ -198,6 +199,7 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
         return
     starting.result()
     node.metrics.add_gauge("kvstore_output_dropped_lines", lambda: {"": dropped_lines()})
+    node.host.environment.memory.anonymous_bytes = anonymous_bytes
     end_collector = Collector(node.metrics).begin()
     guard.limit(SERVING_CPU_SECONDS)
     log.info("serving", extra={"address": node.address})
