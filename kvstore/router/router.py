@@ -250,7 +250,7 @@ class ShardRouter:
                     raise
                 if error.code == Code.STALE_ROUTE and isinstance(first, Batch | Txn) and self.spans(number, first):
                     error = self.spanning_error()
-                last = error
+                last = error.with_traceback(None)
                 unknown = unknown or not error.definite
                 repeatable = isinstance(frame, Read) or bool(frame.session)
                 waits = isinstance(error, Locked) and not isinstance(first, Prepare)  # that could deadlock
@@ -259,11 +259,10 @@ class ShardRouter:
                     break
             await asyncio.sleep(min(pause * self.environment.rng.uniform(0.5, 1.0), max(0.0, deadline - loop.time())))
             pause = min(2 * pause, RETRY_SECONDS_MAX)
-        if unknown and last.definite:
-            raise Timeout("an earlier attempt may have taken effect") from last
-        if CODES[last.code].retry == Retry.REROUTE:  # a redirect is of no use to this caller
-            raise Unavailable(f"no leader was found in time: {last.message}") from last
-        raise last
+        try:
+            raise _final(last, unknown=unknown)
+        finally:
+            del last  # a cycle with its traceback would keep the request until the next full collection
 
     def spans(self, keyspace: int, operation: Txn | Batch) -> bool:
         """Whether the operation reaches beyond the shard of its first key, as far as this node knows."""
@@ -414,3 +413,12 @@ class ShardRouter:
             self._stamps_ms = (environment.cluster_time.for_clients(stamps, applied), furthest)
             self._stamped_at_ms = now_ms
         return self._stamps_ms
+
+
+def _final(last: KVError, *, unknown: bool) -> KVError:
+    """The error for the caller. `unknown` means that an attempt may have taken effect."""
+    if unknown and last.definite:
+        return Timeout("an earlier attempt may have taken effect")
+    if CODES[last.code].retry == Retry.REROUTE:  # a redirect is of no use to this caller
+        return Unavailable(f"no leader was found in time: {last.message}")
+    return last

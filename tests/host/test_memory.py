@@ -1,10 +1,13 @@
 """A node whose state file stalls keeps its unflushed state within the budget, and catches up afterwards."""
 
 import asyncio
+import gc
+import sys
 
-from kvstore.base.errors import Code
+from kvstore.base.errors import Code, Overloaded
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN
+from kvstore.operations import Put
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.wire.stream import Results
 from tests.replica.world import World, simulated
@@ -54,3 +57,20 @@ async def test_a_leader_refuses_writes_but_still_renews_leases():
         leader.environment.memory.table_bytes_max = MIB  # as if other shards had filled the tables
         assert (await leader.put(b"k", b"v")).code == Code.OVERLOADED
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
+
+
+@simulated
+async def test_a_refused_request_is_freed_without_a_garbage_collection():
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        leader.environment.memory.table_bytes_max = -1
+        before, refused = sys.getrefcount(VALUE), False
+        gc.disable()
+        try:
+            await leader.service.execute("default", [Put(0, b"k", VALUE)], timeout_ms=1_000)
+        except Overloaded:
+            refused = True
+        finally:
+            after = sys.getrefcount(VALUE)
+            gc.enable()
+        assert (refused, after) == (True, before)
