@@ -69,7 +69,7 @@ async def test_waiters_are_served_in_order_and_do_not_hold_up_other_keyspaces():
 
 def test_the_smallest_budget_has_room_for_the_largest_request_and_reply():
     memory = Memory(BUDGET_BYTES_MIN)
-    assert memory.requests.allows("a", CALL_BYTES + COPIES * REQUEST_BYTES_MAX)
+    assert memory.requests.allows("a", CALL_BYTES + (1 + COPIES) * REQUEST_BYTES_MAX)  # with its REST body
     assert memory.responses.allows("a", STREAM_REPLY_BYTES_MAX)
 
 

@@ -26,7 +26,7 @@ from kvstore.wire.stream import Mutate, Read, Refused, Results
 
 CALLS_MAX = 1_024  # in progress on one node, and as many renewals
 CALL_BYTES = 8 * KIB  # charged for a call's tasks
-COPIES = 3  # of its operations: as they came, decoded, and as the parts for each shard
+COPIES = 2  # of its operations: as they came, and decoded
 ATOMIC = frozenset({Txn, Batch})
 SHED = "this node is coordinating too many requests that span shards"
 

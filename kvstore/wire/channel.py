@@ -198,6 +198,7 @@ class WebSocketChannel(Channel):
             if self.paused:
                 await self._wait_resumed()
             on_message(message)
+            del message  # or an idle connection would keep its last one
             if self.paused:
                 await self._wait_resumed()
 

@@ -163,7 +163,8 @@ class PlainChannel(Channel, asyncio.Protocol):
 
     def _regulate(self) -> None:
         reading = len(self._unread) < UNREAD_BYTES_MAX or self._wanted()
-        if reading != self._reading and not self._transport.is_closing():
+        # The owner may resume the transport itself, so every call repeats a pause.
+        if not (reading and self._reading) and not self._transport.is_closing():
             self._reading = reading
             if reading:
                 self._transport.resume_reading()

@@ -5,12 +5,18 @@ import socket
 
 import pytest
 
+from jepsen.sim.loop import simulated
+from kvstore.api.http.body import BodyReader
+from kvstore.api.stream.input_gate import InputGate
+from kvstore.api.stream.socket import STREAMS
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
+from kvstore.base.pool import Hold, Pool
 from kvstore.operations import Found
 from kvstore.testing.polling import until
 from kvstore.wire.stream import Refused, Results, encode
+from tests.api.test_stream_framings import channel, results  # noqa: F401
 from tests.api.test_stream_session import Wire, get
 
 
@@ -89,4 +95,87 @@ async def test_unread_rest_responses_share_a_pool(start, query):
             await until(lambda count=count: pool.used == count * 16 * MIB)
         pool.total = 60 * MIB
         assert [await status("large"), await status("small")] == [429, 200]
+    await until(lambda: pool.used == 0)
+
+
+class Socket(asyncio.Transport, asyncio.Protocol):
+    """Both neighbours of a gate."""
+
+    def __init__(self, pool, overdrafts, keyspace=2):
+        super().__init__()
+        self.reading, self.received = True, 0
+        self.gate = InputGate(self, pool, overdrafts, lambda: keyspace)
+
+    def get_protocol(self):
+        return self
+
+    def set_protocol(self, protocol):
+        pass
+
+    def is_closing(self):
+        return False
+
+    def pause_reading(self):
+        self.reading = False
+
+    def resume_reading(self):
+        self.reading = True
+
+    def data_received(self, data):
+        self.received += len(data)
+        if self.received == 4 * MIB:
+            self.gate.on_message()
+
+    async def upload(self, sample):
+        for _ in range(64):
+            while not self.reading:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+            self.gate.data_received(bytes(MIB // 16))
+            await asyncio.sleep(0.001)
+            sample()
+
+
+@simulated
+async def test_many_large_messages_all_arrive_but_only_few_at_once():
+    pool, overdrafts, incomplete = Pool(16 * MIB), Pool(4, keyspace_max=1), []
+    sockets = [Socket(pool, overdrafts) for _ in range(30)]
+
+    def sample():
+        incomplete.append(sum(one.received % (4 * MIB) for one in sockets))
+
+    uploads = [asyncio.create_task(one.upload(sample)) for one in sockets]
+    await asyncio.sleep(0.03)
+    for _ in range(2):  # one that waits, and the one that has the turn
+        lost = next(one for one in sockets if bool(one.gate.waiting) == (len(sockets) == 30) and one.gate._received)
+        uploads.pop(sockets.index(lost)).cancel()
+        sockets.remove(lost)
+        lost.gate.connection_lost(None)
+    await asyncio.gather(*uploads)
+    await asyncio.sleep(10)
+    assert {one.received for one in sockets} == {4 * MIB}
+    assert max(incomplete) < (8 + 4 + 4) * MIB
+    assert (pool.used, overdrafts.used) == (0, 0)
+
+
+async def test_pings_never_take_a_turn():
+    idle = Socket(pool := Pool(0), Pool(4))
+    for _ in range(20_000):
+        idle.gate.data_received(bytes(6))
+    assert (idle.reading, idle.received, pool.used) == (True, 120_000, 0)
+
+
+async def test_a_large_message_gets_through_a_full_pool(api, channel):  # noqa: F811
+    pool = api.runner.app[STREAMS]._memory.requests
+    with Hold(pool, "other", pool.total):
+        channel.send(encode([get(number, *[bytes(400)] * 500) for number in range(10)]))
+        await results(channel, 10)
+    assert pool.used == 0
+
+
+async def test_a_body_stays_charged_until_its_request_ends(start):
+    api = await start(bodies=BodyReader(pool := Pool(8 * MIB)))
+    during = []
+    api.router.on_call = lambda: during.append(pool.used)
+    async with api.http.put(f"http://127.0.0.1:{api.port}/v1/kv/default/k", data=bytes(MIB)) as response:
+        assert (response.status, during) == (200, [MIB])
     await until(lambda: pool.used == 0)

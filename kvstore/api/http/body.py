@@ -1,7 +1,7 @@
 """Reads request bodies with size and time limits, and parses large ones in slices.
 
-Invariant: bodies that are incomplete or wait to be parsed take their size from a pool. If it is full, a request
-           gets OVERLOADED. Small bodies are not counted; the connection limit bounds them.
+Invariant: a body takes its size from a pool until its handler ends, and again while it is parsed. If that is full,
+           it gets OVERLOADED. Small bodies are not counted; the connection limit bounds them.
 Invariant: a body may neither pause for BODY_SECONDS_MAX nor trickle (see wire/progress.py). If a response leaves part
            of it unread, the middleware closes the connection.
 """
@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -24,7 +23,7 @@ from kvstore.base.errors import CODES, Code, Invalid, ShareExceeded, TooLarge
 from kvstore.base.limits import COST_BYTES, KIB
 from kvstore.base.long_work import Slices, Steps
 from kvstore.base.memory import Memory
-from kvstore.base.pool import Pool
+from kvstore.base.pool import Hold, Pool
 from kvstore.wire.progress import transfer_seconds_max
 
 BODY_SECONDS_MAX = 30.0  # without any input
@@ -128,8 +127,11 @@ class BodyReader:
         self._pool = pool or Memory().requests  # by keyspace name; "" for routes without one
         self.count_shed: Callable[[str, int], None] = lambda keyspace, cost: None
 
-    async def read(self, request: web.Request, bytes_max: int, what: str) -> bytes:
-        """The whole body. Raises TooLarge, Overloaded, Invalid; ConnectionError when the client goes away."""
+    async def read(self, request: web.Request, bytes_max: int, what: str, *, kept: bool = True) -> bytes:
+        """The whole body. Raises TooLarge, Overloaded, Invalid; ConnectionError when the client goes away.
+
+        If it is `kept`, it stays charged for the rest of the current task. aiohttp starts one for each request.
+        """
         declared = request.content_length
         if declared is not None and declared > bytes_max:
             raise TooLarge(f"the {what} has {declared} bytes; at most {bytes_max} are allowed")
@@ -138,12 +140,16 @@ class BodyReader:
                 if encoding.strip().lower() != decoded:
                     raise Invalid(f"{name} {encoding[:40]!r} is not supported; send the {what} unencoded")
         content = request.content
-        if content.is_eof():  # all of it is here already: no timer, no reservation
+        if content.is_eof():  # all of it is here already: no timer
             body = content.read_nowait(-1)
             if len(body) > bytes_max:
                 raise TooLarge(f"the {what} has {len(body)} bytes; at most {bytes_max} are allowed")
-            return body
-        return await self._read_slowly(request, bytes_max if declared is None else declared, bytes_max, what)
+        else:
+            body = await self._read_slowly(request, bytes_max if declared is None else declared, bytes_max, what)
+        if kept and len(body) > SMALL_BODY_BYTES and (task := asyncio.current_task()) is not None:
+            hold = self._reserve(request, len(body))
+            task.add_done_callback(lambda _: hold.release())
+        return body
 
     async def require_empty(self, request: web.Request) -> None:
         """Raises Invalid for a body, whose arguments would otherwise be silently ignored."""
@@ -154,28 +160,25 @@ class BodyReader:
 
     async def parse(self, request: web.Request, size: int, steps: Steps[_T], slices: Slices) -> _T:
         """Run the steps that parse a body of `size` bytes. Raises Overloaded, or what they raise."""
-        with self._reserving(request, size):
+        with self._reserve(request, size):
             if size > SMALL_BODY_BYTES:
                 await slices.next()  # many may arrive in one iteration
             return await slices.run(steps)
 
-    @contextmanager
-    def _reserving(self, request: web.Request, size: int) -> Iterator[None]:
-        if size <= SMALL_BODY_BYTES:
-            yield
-            return
+    def _reserve(self, request: web.Request, size: int) -> Hold:
         keyspace = request.match_info.get("keyspace", "")
+        if size <= SMALL_BODY_BYTES:
+            return Hold(self._pool, keyspace)
         if (hold := self._pool.take(keyspace, size)) is None:
             self.count_shed(keyspace, 1 + size // COST_BYTES)
             raise ShareExceeded("too many large request bodies are being uploaded")
-        with hold:
-            yield
+        return hold
 
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
         body, loop = bytearray(), asyncio.get_running_loop()
         began = loop.time()
         try:
-            with self._reserving(request, reserve):
+            with self._reserve(request, reserve):
                 async with asyncio.timeout(self._seconds_max) as timeout:
                     while chunk := await request.content.readany():
                         body += chunk

@@ -101,7 +101,7 @@ class WatchEndpoint:
 
     async def _resume_token(self, request: web.Request, query: Mapping[str, bytes]) -> str | None:
         """Last-Event-ID takes precedence, because an EventSource reconnects with its original URL."""
-        data = await self._bodies.read(request, self._limits.request_bytes_max, "body")
+        data = await self._bodies.read(request, self._limits.request_bytes_max, "body", kept=False)
         token = decode_json(_decode, data or b"{}", "body").resume
         if "resume" in query:
             if token is not None:

@@ -20,11 +20,13 @@ from aiohttp import web
 from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.sockets import waiting_bytes
+from kvstore.api.stream.input_gate import OVERDRAFTS_MAX, InputGate
 from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.limits import Limits
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Pool
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
@@ -61,6 +63,7 @@ class StreamEndpoint:
         self._node = node
         self._cluster = cluster
         self._memory = memory or Memory()
+        self._overdrafts = Pool(OVERDRAFTS_MAX, keyspace_max=1)
         self._refusals = refusals or RefusalPace()
         self._now = now
         self._pace = InputPace(now)
@@ -82,8 +85,10 @@ class StreamEndpoint:
             request, channel, self._refusals, self._pace, self._heartbeat_seconds, self._service.after_iteration
         )
         note_connection(request)
-        connection.session = self.session(connection.wake, caller_of(request))
-        connection.session.peer = caller_of(request).peer
+        connection.session = session = self.session(connection.wake, caller_of(request))
+        session.peer = caller_of(request).peer
+        if not session.peer and (transport := request.transport) is not None and not transport.is_closing():
+            connection.gate = InputGate(transport, self._memory.requests, self._overdrafts, lambda: session.keyspace)
         self._open[connection] = None
         try:
             with watch_access(request, connection.session.deny):
@@ -129,6 +134,7 @@ class _Connection:
     """One channel and its session."""
 
     session: StreamSession
+    gate: InputGate | None = None  # a peer's stream has none, because it carries other clients' renewals
 
     def __init__(
         self,
@@ -199,6 +205,8 @@ class _Connection:
     def _on_message(self, message: bytes) -> None:
         """Synchronous replies, such as leader lease reads, are sent immediately as one message."""
         scheduled, self._flush_scheduled = self._flush_scheduled, True
+        if self.gate is not None:
+            self.gate.on_message()
         pace = self._pace
         busy = pace.exhausted
         pace.begin_message()
@@ -305,7 +313,8 @@ class _Connection:
         transport, before = self._request.transport, self._undelivered
         self._undelivered = 0 if transport is None or transport.is_closing() else waiting_bytes(transport)
         alive = self._channel.heard or (self._pinged and self._undelivered < before)
-        if alive or not self.session.has_room or self._request.protocol.writing_paused:
+        held_back = not self.session.has_room or (self.gate is not None and self.gate.waiting is not None)
+        if alive or held_back or self._request.protocol.writing_paused:
             self._channel.heard = self._pinged = False
         elif self._pinged:
             logger.info("stream from %s closed: ping timed out", self._request.remote)

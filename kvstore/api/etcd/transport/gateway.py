@@ -150,7 +150,8 @@ class _Gateway:
 
     async def _handle(self, method: Method, call: Call, request: web.Request) -> Message:
         assert method.unary is not None
-        body = await self._bodies.read(request, SMALL_REQUEST_BYTES_MAX if method.public else BODY_BYTES_MAX, "request")
+        bytes_max = SMALL_REQUEST_BYTES_MAX if method.public else BODY_BYTES_MAX
+        body = await self._bodies.read(request, bytes_max, "request", kept=False)
         slices, decoding = call.slices(), gateway_json.decode(method.request, body)
         if gateway_json.is_cheap(body):
             return await method.unary(call, await slices.run(decoding))
