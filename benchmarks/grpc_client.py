@@ -64,6 +64,9 @@ class Connection(asyncio.Protocol):
     def send(self, stream: int, request: bytes, flags: int = 0) -> None:
         self._write(frame(DATA, flags, stream, _MESSAGE.pack(len(request)) + request))
 
+    def stop_reading(self) -> None:
+        self._transport.pause_reading()
+
     def _start(self, method: str) -> int:
         if self._error:
             raise self._error
@@ -101,7 +104,7 @@ class Connection(asyncio.Protocol):
         self._unsent.clear()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.WriteTransport", transport)
+        self._transport = cast("asyncio.Transport", transport)
         settings = frame(SETTINGS, 0, 0, b"\0\x04" + WINDOW.to_bytes(4))  # the receive window of a stream
         self._write(PREFACE + settings + frame(WINDOW_UPDATE, 0, 0, (WINDOW - 65_535).to_bytes(4)))
 

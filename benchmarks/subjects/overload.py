@@ -27,7 +27,7 @@ async def measure(run: Run) -> list[Table]:
     table = Table(["Load", "Peak/s", "Sent/s", "Acknowledged/s", "Rejected/s", "Other errors", "p99, ms", "Node, MiB"])
     seconds, connections = run.seconds(writes=True), run.size(1_000, 64)
     loads = {
-        "Mixed writes, 64 streams": ("stream", 64, _mixed_frames(run.size(4_000, 200))),
+        "Mixed writes, 64 streams": ("stream", 64, mixed_frames(run.size(4_000, 200))),
         f"REST puts, {connections:,} connections": ("rest", connections, None),
     }
     with SecondProcess() as second:
@@ -36,7 +36,7 @@ async def measure(run: Run) -> list[Table]:
             await clusters.split(cluster, [b"m"])  # the keys of `puts` come before it
             await clusters.place_leaders(cluster, ["n1"])
             async with cluster.client(keyspace="other", timeout=clusters.TIMEOUT_SECONDS) as other:
-                holders = asyncio.create_task(second.call(_hold_leases, cluster.endpoints))
+                holders = asyncio.create_task(second.call(hold_leases, cluster.endpoints))
                 await clusters.wait_for(partial(other.get, "held"))
                 before = await clusters.elections(cluster)
                 for name, (kind, lanes, frames) in loads.items():
@@ -54,7 +54,7 @@ async def measure(run: Run) -> list[Table]:
     return [table, effects]
 
 
-def _mixed_frames(count: int) -> Iterator[Frame]:
+def mixed_frames(count: int) -> Iterator[Frame]:
     """`count` of each kind, encoded in advance: enough that concurrent transactions have different keys."""
     frames, source = [], puts(0)
     for number in range(count):
@@ -65,7 +65,7 @@ def _mixed_frames(count: int) -> Iterator[Frame]:
     return itertools.cycle(frames)
 
 
-async def _hold_leases(endpoints: list[str]) -> int:
+async def hold_leases(endpoints: list[str]) -> int:
     """Return how many were lost when the key `stop` appears. A client reports a loss before the store expires it."""
     other = Client(endpoints, keyspace="other", timeout=clusters.TIMEOUT_SECONDS)
     async with Client(endpoints) as same, other:
