@@ -15,7 +15,9 @@ from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
 from kvstore.backup.destination import RESUME_MS_MAX
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
+from kvstore.base.memory import Memory
 from kvstore.cli.backups.backup import NICENESS, RATE_MIB
+from kvstore.cli.server.host_memory import parse_size
 from kvstore.host.backup import OPEN_MAX
 from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST
 
@@ -80,3 +82,20 @@ def test_documented_figure(page: str, topic: str, value: float) -> None:
 )
 def test_figures_are_scaled_and_tied_to_their_topic(text: str, expected: set[float]) -> None:
     assert figures_about("limit", text) == expected
+
+
+def test_the_table_of_memory_sizes_equals_the_code():
+    table = (
+        (ROOT / "docs/installing.md").read_text().partition("| Size in MiB, for a budget of")[2].partition("\n\n")[0]
+    )
+    header, _, *rows = [line.strip("| ").split(" | ")[-4:] for line in table.splitlines()]
+    for budget, *sizes in zip(header, *rows, strict=True):
+        memory = Memory(parse_size(budget))
+        expected = [pool.total for pool in memory.pools.values()]
+        expected += [
+            memory.table_bytes_max,
+            memory.record_cache_bytes,
+            memory.response_bytes_max,
+            memory.event_bytes_max,
+        ]
+        assert list(map(int, sizes)) == [size // MIB for size in expected]
