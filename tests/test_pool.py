@@ -79,4 +79,4 @@ def test_the_sizes_add_up_to_no_more_than_the_budget(budget):
     pools = sum(pool.total for pool in memory.pools.values()) + 2 * memory.writes.total
     caches = memory.record_cache_bytes + memory.overlay_cache_bytes + memory.recent_changes_bytes
     log = memory.log_cache_bytes + memory.journal_bytes_max
-    assert BASE_BYTES + pools + caches + log + 2 * memory.table_bytes_max <= budget
+    assert BASE_BYTES + pools + caches + memory.timer_bytes + log + 2 * memory.table_bytes_max <= budget

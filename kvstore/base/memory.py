@@ -47,8 +47,9 @@ class Memory:
         self.table_bytes_max = min(limits.MEMTABLE_BYTES_MAX, 11 * percent)  # a flush needs as much again for its pages
         self.record_cache_bytes = min(limits.RECORD_CACHE_BYTES, 4 * percent)
         self.overlay_cache_bytes = max(16 * MIB, 2 * percent)  # two overlays, or scans would evict each other's
-        self.recent_changes_bytes = 2 * percent
-        self.log_cache_bytes = min(limits.LOG_CACHE_BYTES, 2 * percent)
+        self.recent_changes_bytes = percent
+        self.timer_bytes = 3 * percent
+        self.log_cache_bytes = min(limits.LOG_CACHE_BYTES, percent)
         self.journal_bytes_max = min(limits.JOURNAL_BYTES_MAX, limits.JOURNAL_STORE_BYTES + 3 * percent)
         self.unapplied_bytes_max = min(limits.UNAPPLIED_BYTES_MAX, percent // 4)  # per replica
 

@@ -170,6 +170,7 @@ class Environment:
 
     def __post_init__(self) -> None:
         self.memory = Memory(self.config.memory_bytes)
+        self.timer_pool.bytes_max = min(self.timer_pool.bytes_max, self.memory.timer_bytes)
         self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock, host=self.config.labels.get("host", ""))
