@@ -65,7 +65,7 @@ async def status(target: Target) -> None:
     statuses = [one.status for one in reached]
     replacing = [one.name for one in reached if not one.status and is_replacing(one.member, statuses)]
     unchecked = [one.name for one in reached if not one.status]
-    if any("node_id" not in one.member for one in reached):  # the endpoints stand in for the members
+    if lacks_members := any("node_id" not in one.member for one in reached):  # the endpoints stand in for them
         unchecked.append("the member list")
     damaged = [view.name for view in views if view.awaits_repair]
     incomplete = incomplete_keyspaces(view.raw for view in views)
@@ -105,8 +105,8 @@ async def status(target: Target) -> None:
         note(f"without a leader: shard {', '.join(orphans)}")
     if incomplete:
         note(f"keys without a running replica: keyspace {', '.join(incomplete)}; run kvctl doctor")
-    if unchecked:
-        note(f"not checked: {', '.join(unchecked)}")
+    if lacks_members:  # unchecked nodes are named above
+        note("not checked: the member list")
     if healthy:
         note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
 
