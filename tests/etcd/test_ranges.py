@@ -11,6 +11,7 @@ from kvstore.api.etcd import errors, ranges
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.kv_requests import SORT_TARGETS
 from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.base.limits import GIB
 from kvstore.base.long_work import LongWork
 from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN, Memory
 from kvstore.operations.etcd import KeyValue, Range, Ranged
@@ -114,7 +115,7 @@ async def test_a_read_without_progress_times_out():
 
 @simulated
 async def test_large_responses_are_bounded_in_size_and_number():
-    shard = Shard()
+    shard = Shard(budget=8 * GIB)  # has room for LARGE_RESPONSES_MAX
 
     async def build(size, seconds, keyspace="etcd"):
         async with shard.reader.budget(call_in(keyspace), serializable=False) as budget:
