@@ -129,15 +129,18 @@ class NodeAdmin:
             cluster=cluster,
             founders=founders,
         )
-        self._shards = ShardAdmin(
-            host, environment, router,
-            node=self, placement=self.placement, merges=self.merges, consistency=self.consistency,
-        )  # fmt: skip
 
     def attach(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         """Add the two components that are built on this one. Call before the node serves."""
         self._coordinator = coordinator
         self.placement.placement_service = placement_service
+
+    @cached_property
+    def _shards(self) -> ShardAdmin:
+        return ShardAdmin(
+            self._host, self._environment, self._router,
+            node=self, placement=self.placement, merges=self.merges, consistency=self.consistency,
+        )  # fmt: skip
 
     @cached_property
     def defrag(self) -> DefragAdmin:
