@@ -157,6 +157,7 @@ def test_log_lines_in_json(tmp_path: Path) -> None:
 
 FAKE_NODE = """
 import asyncio, os, signal, sys
+from types import SimpleNamespace
 import kvstore.node
 
 class FakeNode:
@@ -167,6 +168,7 @@ class FakeNode:
         self.fatal = asyncio.get_running_loop().create_future()
         self.on_fatal = self.fatal.set_result
         self.metrics = kvstore.node.node.Metrics(node="n1")
+        self.host = SimpleNamespace(environment=SimpleNamespace(memory=SimpleNamespace()))
     async def start(self):
         if sys.argv[1] == "fatal":
             asyncio.get_running_loop().call_later(0.01, self.fatal.set_result, OSError("fsync failed"))

@@ -103,7 +103,7 @@ async def test_lost_answers_and_overload_on_the_hop(monkeypatch: pytest.MonkeyPa
         losses = itertools.repeat(True)
         with pytest.raises(Timeout):  # not "failed": the leader got it
             await kv.put("a", "2", timeout=0.2)
-        monkeypatch.setattr(relay, "BYTES_MAX", 0)
+        monkeypatch.setattr(relay, "FRAME_BYTES", 1 << 40)  # no frame fits into the pool
         with pytest.raises(Overloaded):
             await kv.put("a", "3", timeout=1)
 
