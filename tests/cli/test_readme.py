@@ -50,7 +50,7 @@ def steps_of(text: str) -> list[Step]:
         if language == "text":
             assert steps[-1].output is None, "two outputs behind one block"
             steps[-1] = Step(steps[-1].language, steps[-1].code, text)
-        elif language != "toml":  # a configuration, which tests/manual/test_mentions reads
+        elif language not in ("toml", "json"):  # data; tests/manual/test_mentions reads the configurations
             assert language in ("sh", "python"), language
             steps.append(Step(language, text, None))
     return steps
