@@ -251,13 +251,16 @@ class PlacementAdmin:
         progress = service.driver.drain_progress(*nodes, standby=standby)
         return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
 
-    def check_removal(self, member: MemberRecord, removed: Collection[str], host: str = "") -> None:
+    def check_removal(
+        self, member: MemberRecord, shards: Collection[int], removed: Collection[str], host: str = ""
+    ) -> None:
         """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
 
-        `removed`: ids of the nodes already removed. `host`: the host that is being removed, if any.
+        `shards`: its replicas, by the routes. `removed`: ids of the nodes already removed. `host`: the host that is
+        being removed, if any.
         """
         driver = self.placement_service.driver
-        if not driver.ready and not self._is_cut_off(member.node):
+        if (not driver.ready or driver.awaits(shards)) and not self._is_cut_off(member.node):
             raise Unavailable(WARMING_UP)
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:

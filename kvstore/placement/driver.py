@@ -264,6 +264,10 @@ class PlacementDriver:
         up = [node.id for node in self.view.nodes.values() if node.health == Health.UP]
         return bool(up) and self._reported_at.keys() >= set(up)
 
+    def awaits(self, shards: Collection[int]) -> bool:
+        """Whether this new driver has yet to hear of one of these shards. Nodes may report before it has a leader."""
+        return self.view.now - self._began < WARM_UP_SECONDS and not self.view.shards.keys() >= set(shards)
+
     @property
     def discovering(self) -> bool:
         """Whether a member that has not reported to this new driver may still turn out to be up."""

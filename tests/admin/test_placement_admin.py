@@ -81,7 +81,7 @@ async def test_a_removal_waits_for_a_driver_that_has_just_begun_but_not_for_who_
         leader.driver.ready = False
         await dead.crash()
         await world.until(lambda: not node.host.core.liveness.is_alive(dead.node))
-        leader.admin.check_removal(MemberRecord("n", dead.node, ""), ())
+        leader.admin.check_removal(MemberRecord("n", dead.node, ""), (), ())
         for alive in (node, other):
             with pytest.raises(Unavailable):
-                leader.admin.check_removal(MemberRecord("n", alive.node, ""), ())
+                leader.admin.check_removal(MemberRecord("n", alive.node, ""), (), ())

@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid, NotFound, NotLeader, StartRefused
+from kvstore.base.errors import Conflict, Invalid, NotFound, NotLeader, StartRefused, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.router.router import ShardRouter
 from kvstore.testing import LocalCluster
@@ -376,6 +376,25 @@ async def test_of_two_nodes_with_one_shard_the_second_is_removed_when_the_first_
         await _ended(cluster, second)
         assert await kv.get(b"k") == b"v"
         await kv.put(b"k", b"w")
+
+
+async def test_a_removal_waits_until_the_driver_knows_the_shards_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All nodes have reported, but as if none led a shard yet."""
+    monkeypatch.setattr("kvstore.placement.driver.WARM_UP_SECONDS", 3_600)
+    monkeypatch.setattr("kvstore.placement.driver.PlacementDriver._observe_shard", lambda *_: None)
+    async with LocalCluster(nodes=3, **QUICK) as cluster:
+        await _all_alive(cluster)
+        leader = await cluster.leader(META_SHARD)
+        admin, other = cluster.nodes[leader].admin, next(name for name in cluster.nodes if name != leader)
+
+        async def ready() -> bool:
+            with contextlib.suppress(NotLeader):
+                return admin.placement.placement_service.driver.ready
+            return False
+
+        await cluster.until(ready)
+        with pytest.raises(Unavailable, match="waiting for node reports"):
+            await admin._membership._remove_node_here(name=other)
 
 
 async def _ended(cluster: LocalCluster, name: str) -> None:
