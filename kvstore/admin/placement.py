@@ -260,7 +260,7 @@ class PlacementAdmin:
         being removed, if any.
         """
         driver = self.placement_service.driver
-        if (not driver.ready or driver.awaits(shards)) and not self._is_cut_off(member.node):
+        if (not driver.ready or driver.discovering or driver.awaits(shards)) and not self._is_cut_off(member.node):
             raise Unavailable(WARMING_UP)
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:

@@ -474,6 +474,8 @@ class PlacementDriver:
             return 0, known.conf
         plan = take_off(self.view, known, node)
         if plan is None:
+            if self.discovering:  # a node that could take the replica may not count yet
+                raise Unavailable(WARMING_UP)
             return 0, known.conf
         begun = self.controller.begin(plan)
         self._start_step(begun)

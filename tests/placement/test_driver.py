@@ -155,6 +155,18 @@ async def test_it_decides_nothing_before_all_have_reported(offices: list[Office]
     assert placement_service.leaders.asked != []
 
 
+async def test_a_new_driver_waits_for_a_node_that_could_take_a_replica(offices: list[Office]) -> None:
+    placement_service = office_of(offices, ["abc"], "abcd")
+    placement_service.dead.add("d")  # gossip has not found it yet
+    await placement_service.second()
+    assert placement_service.driver.ready
+    with pytest.raises(Unavailable, match="just started"):
+        placement_service.driver.take_off(2, "a", 0)
+    for _ in range(3):
+        await placement_service.second()
+    assert placement_service.driver.take_off(2, "a", 0) == (0, 1)
+
+
 async def test_it_does_not_wait_for_ever_for_one_that_is_alive_and_silent(offices: list[Office]) -> None:
     placement_service = office_of(offices, ["abc"] * 4, "abcd")
     for node in "abc":
