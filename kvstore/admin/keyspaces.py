@@ -42,7 +42,6 @@ from kvstore.meta.policy import Tenant, read_policy
 from kvstore.meta.policy_edits import new_tenant, settings_of
 from kvstore.meta.shard_ids import take_next
 from kvstore.operations import Batch, Cas
-from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService
 from kvstore.router.router import ShardRouter
@@ -195,15 +194,12 @@ class KeyspaceAdmin:
 
     async def _write(self, state: ShardState, name: str, factor: int | None, tenant: Tenant) -> KeyspaceRecord:
         placement_service = self._placement_service()
-        if not placement_service.driver.ready:
-            raise Unavailable(WARMING_UP)
+        placement_service.driver.require_ready()
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
         founders = tuple(choose_founders(placement_service.driver.view, wanted))
         record = KeyspaceRecord(name, number, shard, founders, tenant.shard_settings(0) if tenant.etcd else None)
-        if len(record.founders) < wanted and placement_service.driver.discovering:
-            raise Unavailable(WARMING_UP)
         leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery
         writes = [
             next_number,

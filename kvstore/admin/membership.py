@@ -256,13 +256,11 @@ class MembershipAdmin:
         if len(members) == len(records.members):
             raise Invalid(f"the last {'host' if host else 'member'} cannot be removed")
         removed = set(records.removed)
-        routes = [*filter(None, [self._router.route_of(META_SHARD)]), *self._router.routes()[2]]
         writes: list[Put | Delete | Cas | Get] = []
         for member in members:
             name, node = member.record.name, member.record.node
             if self._gossip.alive(node):
-                shards = [route.id for route in routes if any(one == name for one, _, _ in route.replicas)]
-                self._placement.check_removal(member.record, shards, removed, host)
+                self._placement.check_removal(member.record, removed, host)
             removed.add(node)
             writes.append(Cas(0, member_key(name), None, member.revision))
             writes += [Delete(0, draining_key(name)), Put(0, removed_key(node), name.encode())]

@@ -35,7 +35,6 @@ from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import DEFAULTS, NAMES
 from kvstore.operations import Batch, Cas, Delete, Get, Put
-from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups
 from kvstore.placement.model.safety import Standby, relies_on
@@ -251,17 +250,14 @@ class PlacementAdmin:
         progress = service.driver.drain_progress(*nodes, standby=standby)
         return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
 
-    def check_removal(
-        self, member: MemberRecord, shards: Collection[int], removed: Collection[str], host: str = ""
-    ) -> None:
+    def check_removal(self, member: MemberRecord, removed: Collection[str], host: str = "") -> None:
         """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
 
-        `shards`: its replicas, by the routes. `removed`: ids of the nodes already removed. `host`: the host that is
-        being removed, if any.
+        `removed`: ids of the nodes already removed. `host`: the host that is being removed, if any.
         """
         driver = self.placement_service.driver
-        if (not driver.ready or driver.discovering or driver.awaits(shards)) and not self._is_cut_off(member.node):
-            raise Unavailable(WARMING_UP)
+        if not self._is_cut_off(member.node):
+            driver.require_ready()
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:
             raise Invalid(

@@ -25,7 +25,6 @@ from kvstore.base.shards import ReplicaRole, user_bounds
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import draining_key
-from kvstore.meta.keyspaces import read_keyspaces
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Member, MemberRecord, Records, encode_member, member_key, removed_key
 from kvstore.meta.replacement import Verdict
@@ -159,11 +158,8 @@ class ReplacementAdmin:
         )
 
     def _unreported_keyspace(self) -> str | None:
-        state = self._node.led(META_SHARD).state
-        assert state is not None
-        numbers = {SYSTEM_KEYSPACE, DEFAULT_KEYSPACE, *(record.number for record in read_keyspaces(state))}
-        numbers.difference_update(self._environment.deleted_keyspaces)
-        number = unreported_keyspace(self._placement.placement_service.driver.view, sorted(numbers))
+        service = self._placement.placement_service
+        number = unreported_keyspace(service.driver.view, service.keyspace_numbers())
         return None if number is None else self._router.keyspaces.name(number)
 
     async def _confirm_at(self, leader: str, shards: list[int], without: str) -> list[int]:

@@ -76,6 +76,8 @@ class ShardAdmin:
         A removal without replacement is conditional on the membership epoch, and is planned again if that changes.
         Otherwise two concurrent removals could leave too few replicas.
         """
+        if shard != META_SHARD:
+            await self._route_of(shard)
         attempts = 0
         while True:
             replaced, conf = await self._placement.take_off(shard, node)

@@ -1,6 +1,6 @@
 """The placement driver: runs on the meta leader, maintains the view, calls the schedulers and executes their plans.
 
-A new driver starts from the meta group's records alone, and waits for reports from all live nodes before scheduling.
+A new driver starts from the meta group's records alone, and decides nothing until it is `ready`.
 Its predecessor's unfinished work is visible in the shards, for example as an extra learner, and the repair scheduler
 completes or reverts it. Neither the view nor the operators need to be persisted; the history is only for display.
 
@@ -33,7 +33,7 @@ from kvstore.placement.execution.controller import HISTORY_MAX, OperatorControll
 from kvstore.placement.history import SAVE_SECONDS, History
 from kvstore.placement.model.observed import Health, NodeView, shard_view
 from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
-from kvstore.placement.model.safety import Standby, has_quorum, needs_any
+from kvstore.placement.model.safety import Standby, has_quorum, needs_any, unreported_keyspace
 from kvstore.placement.model.view import View
 from kvstore.placement.replica_gc import gone
 from kvstore.placement.reports import NodeReport, ShardReport
@@ -42,7 +42,7 @@ from kvstore.placement.schedulers.merge import merge_into
 
 logger = logging.getLogger(__name__)
 
-WARM_UP_SECONDS = 10.0  # longest wait for the first reports of live nodes
+WARM_UP_SECONDS = 10.0  # longest wait for the first reports of live nodes and of shards
 DISCOVERY_SECONDS = 2.0  # in a new cluster, members count as down until gossip has found them
 SILENT_SECONDS = 30.0  # a live node that has not reported for this long receives nothing, as its leaders are unknown
 RETRY_SECONDS = 0.5
@@ -88,12 +88,13 @@ class PlacementDriver:
         actions: Actions,
         *,
         now: float,
+        keyspaces: Collection[int] = (),
         first_id: int = 1,
         history: History | None = None,
         clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`now`: monotonic seconds. `first_id`: greater than every earlier driver's operator ids. `clock`: measures
-        scheduling time, in seconds."""
+        """`now`: monotonic seconds. `keyspaces`: the numbers of those that exist. `first_id`: greater than every
+        earlier driver's operator ids. `clock`: measures scheduling time, in seconds."""
         self.view = View()
         self.view.now = now
         self.controller = OperatorController(self.view, first_id=first_id)
@@ -105,6 +106,7 @@ class PlacementDriver:
         self._found_at = now
         self._founding: dict[int, asyncio.Task[None]] = {}  # by shard
         self._deleted: frozenset[int] = frozenset()  # keyspaces
+        self._awaited = sorted(keyspaces)  # empty once all their shards have been reported
         self._actions = actions
         self._began = now
         self._clock = clock
@@ -155,6 +157,9 @@ class PlacementDriver:
                     self.view.put_shard(replace(known_shard, leader=None))
         for one in report.led:
             self._observe_shard(one)
+        awaited = self._awaited
+        while awaited and (awaited[-1] in self._deleted or unreported_keyspace(self.view, awaited[-1:]) is None):
+            awaited.pop()
         if any(one.descriptor.id in self.view.running for one in report.led):
             self._schedule_iteration()
         return False
@@ -258,21 +263,27 @@ class PlacementDriver:
 
     @property
     def ready(self) -> bool:
-        """Whether enough nodes have reported to start scheduling."""
+        """Whether the view is as complete as it will get. Every decision on the view must ask this first.
+
+        Nodes may report before their shards have leaders, and gossip may not have found every member yet.
+        """
+        age = self.view.now - self._began
+        if age < WARM_UP_SECONDS and self._awaited:
+            return False
+        if age < DISCOVERY_SECONDS and any(one.silent or one.health == Health.DOWN for one in self.view.nodes.values()):
+            return False
+        return self._has_reports
+
+    @property
+    def _has_reports(self) -> bool:
         if self.view.now - self._began >= WARM_UP_SECONDS:
             return bool(self._reported_at)
         up = [node.id for node in self.view.nodes.values() if node.health == Health.UP]
         return bool(up) and self._reported_at.keys() >= set(up)
 
-    def awaits(self, shards: Collection[int]) -> bool:
-        """Whether this new driver has yet to hear of one of these shards. Nodes may report before it has a leader."""
-        return self.view.now - self._began < WARM_UP_SECONDS and not self.view.shards.keys() >= set(shards)
-
-    @property
-    def discovering(self) -> bool:
-        """Whether a member that has not reported to this new driver may still turn out to be up."""
-        unusable = (one.silent or one.health == Health.DOWN for one in self.view.nodes.values())
-        return self.view.now - self._began < DISCOVERY_SECONDS and any(unusable)
+    def require_ready(self) -> None:
+        if not self.ready:
+            raise Unavailable(WARMING_UP)
 
     # -- scheduling and execution ------------------------------------------------------------------------------------
 
@@ -297,7 +308,7 @@ class PlacementDriver:
         if now >= self._save_at and (self._saving is None or self._saving.done()):
             self._save_at = now + SAVE_SECONDS
             self._save()
-        if self.ready and now >= self._found_at:
+        if self._has_reports and now >= self._found_at:  # `ready` may be waiting for these very shards
             self._found_at = now + FOUND_SECONDS
             self._bootstrap_missing([record for record in keyspaces if record.shard not in self.view.shards])
 
@@ -436,8 +447,7 @@ class PlacementDriver:
 
         Raises NotFound, Unavailable or Overloaded.
         """
-        if not self.ready:
-            raise Unavailable(WARMING_UP)
+        self.require_ready()
         view = self.view
         unknown = [shard for shard in shards if shard not in view.shards]
         if unknown:
@@ -460,8 +470,7 @@ class PlacementDriver:
         `operator` is the id returned by the previous call, or 0. Returns (operator id, None) while an operator runs,
         and (0, conf) if no replacement is needed or possible at that membership epoch; see `schedulers.drain.take_off`.
         """
-        if not self.ready:
-            raise Unavailable(WARMING_UP)
+        self.require_ready()
         self._has_completed(operator)
         running = self._running_at(shard, lambda plan: node not in plan.placement.nodes)
         known = self.view.shards.get(shard)
@@ -469,13 +478,11 @@ class PlacementDriver:
         if running and (running == operator or (known is not None and node in known.nodes)):
             return running, None
         if known is None:
-            return 0, None
+            raise Unavailable(f"no leader has reported shard {shard} to the placement driver yet; try again")
         if node not in known.nodes:
             return 0, known.conf
         plan = take_off(self.view, known, node)
         if plan is None:
-            if self.discovering:  # a node that could take the replica may not count yet
-                raise Unavailable(WARMING_UP)
             return 0, known.conf
         begun = self.controller.begin(plan)
         self._start_step(begun)
@@ -486,8 +493,7 @@ class PlacementDriver:
 
         Returns its id, or 0 once it has completed. `operator` is as in `take_off`. Raises Unavailable.
         """
-        if not self.ready:
-            raise Unavailable(WARMING_UP)
+        self.require_ready()
         if self._has_completed(operator):
             return 0
         running = self._running_at(source, lambda plan: plan.target == target)
@@ -544,6 +550,8 @@ class PlacementDriver:
         unheard = [one for one in view.nodes.values() if one.silent and one.health == Health.UP]
         blocked = [*(one for state in states for one in state.blocked), *((shard, UNKNOWN) for shard in unknown)]
         needed_by = [*needs_any(view, nodes, standby or Standby()), *unknown]
+        # A node that does not report may stop itself, unless it may be the leader of a shard that is still unknown.
+        is_blind = any(one.id not in nodes or self._awaited for one in unheard)
         done = self.ready and all(state.done for state in states) and not unknown and not unheard
         estimates = [
             self._drains[node].seconds(view.now, state.work, state.movable) if node in self._drains else None
@@ -563,7 +571,7 @@ class PlacementDriver:
             "blocked": [{"shard": shard, "reason": reason} for shard, reason in blocked[:BLOCKED_MAX]],
             "unheard": [one.name for one in unheard],
             "seconds_left": 0.0 if done else max(known) if known and len(known) == len(estimates) else None,
-            "can_stop": self.ready and not needed_by and all(one.id in nodes for one in unheard),
+            "can_stop": self.ready and not needed_by and not is_blind,
             "needed_by": needed_by[:BLOCKED_MAX],
         }
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.base.errors import KVError, NotLeader
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE, META_SHARD, SYSTEM_KEYSPACE
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.cluster_version import Upgrades, read_version
@@ -108,6 +108,11 @@ class PlacementService:
         with reading(replica):
             return self._desired.read(replica.state)
 
+    def keyspace_numbers(self) -> list[int]:
+        """Of every keyspace that should have shards, in order."""
+        numbers = {SYSTEM_KEYSPACE, DEFAULT_KEYSPACE, *(record.number for record in self._keyspaces())}
+        return sorted(numbers.difference(self._environment.deleted_keyspaces))
+
     def _keyspaces(self) -> list[KeyspaceRecord]:
         replica = self._host.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None:
@@ -139,9 +144,13 @@ class PlacementService:
                 assert replica.state is not None
                 with reading(replica):
                     history = History.read(replica.state, self._environment.clock.wall_ms)
-                first_id = term * IDS_PER_TERM + 1
                 self._driver = PlacementDriver(
-                    self._actions, now=self._now(), first_id=first_id, history=history, clock=self._now
+                    self._actions,
+                    now=self._now(),
+                    keyspaces=self.keyspace_numbers(),
+                    first_id=term * IDS_PER_TERM + 1,
+                    history=history,
+                    clock=self._now,
                 )
                 self._upgrades = Upgrades()
                 self._reporter.forget()

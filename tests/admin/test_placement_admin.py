@@ -13,7 +13,7 @@ from kvstore.admin.rpc import Dispatcher
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.meta.members import MemberRecord
-from kvstore.placement.model.view import View
+from kvstore.placement.driver import PlacementDriver
 from kvstore.placement.reports import Reporter, ShardReport, unpack_shard
 from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
@@ -25,7 +25,7 @@ class Leader:
     def __init__(self, node: SimNode) -> None:
         self.reporter = Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
         access: Any = SimpleNamespace(led=node.host.led)
-        self.driver = SimpleNamespace(ready=True, view=View())
+        self.driver = PlacementDriver(None, now=0.0)  # it has no reports
         placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver)
         self.admin = PlacementAdmin(node.host, access)
         self.admin.placement_service = placement_service
@@ -78,10 +78,9 @@ async def test_a_removal_waits_for_a_driver_that_has_just_begun_but_not_for_who_
         node = next(one for one in world.founders if one.host.leads(META_SHARD))
         dead, other = world.others(node)
         leader = Leader(node)
-        leader.driver.ready = False
         await dead.crash()
         await world.until(lambda: not node.host.core.liveness.is_alive(dead.node))
-        leader.admin.check_removal(MemberRecord("n", dead.node, ""), (), ())
+        leader.admin.check_removal(MemberRecord("n", dead.node, ""), ())
         for alive in (node, other):
             with pytest.raises(Unavailable):
-                leader.admin.check_removal(MemberRecord("n", alive.node, ""), (), ())
+                leader.admin.check_removal(MemberRecord("n", alive.node, ""), ())

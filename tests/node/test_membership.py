@@ -389,7 +389,7 @@ async def test_a_removal_waits_until_the_driver_knows_the_shards_of_the_node(mon
 
         async def ready() -> bool:
             with contextlib.suppress(NotLeader):
-                return admin.placement.placement_service.driver.ready
+                return admin.placement.placement_service.driver._has_reports
             return False
 
         await cluster.until(ready)

@@ -15,6 +15,7 @@ from jepsen.sim.loop import VirtualLoop
 from kvstore.base.errors import NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.operations import Get, Put, encode
+from kvstore.placement.driver import PlacementDriver
 from kvstore.testing.polling import until
 from kvstore.wire.stream import Mutate
 
@@ -348,6 +349,31 @@ async def test_can_stop_knows_of_a_failure_at_once(nodes, fault):
     assert await nodes.can_stop(other)
     getattr(nodes.cluster, fault)(failing)
     assert not await nodes.can_stop(other)
+
+
+@pytest.mark.parametrize("unreported", ["shard", "node"])
+@simulated_nodes()
+async def test_a_new_driver_decides_nothing_about_a_shard_that_it_has_not_heard_of(nodes, monkeypatch, unreported):
+    await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
+    await nodes.on("n1", lambda node: node.admin.keyspaces.create("single", 1))
+    shard = max(group for name in nodes.names for group in nodes[name].host.core.replicas)
+    (holder,) = nodes.holders(shard)
+    hear = PlacementDriver.hear
+
+    def hear_less(driver, report):
+        if unreported == "node" and report.node == nodes[holder].host.environment.node:
+            return False
+        led = tuple(one for one in report.led if one.descriptor.id != shard)
+        return hear(driver, msgspec.structs.replace(report, led=led))
+
+    monkeypatch.setattr(PlacementDriver, "hear", hear_less)
+    successor = nodes.but(holder, nodes.leader(META_SHARD))[0]
+    await nodes.on("n1", lambda node: node.admin.transfer(META_SHARD, successor))
+    for _ in range(8 if unreported == "shard" else 15):
+        await asyncio.sleep(1)
+        assert not await nodes.can_stop(holder)
+    with pytest.raises(Unavailable):
+        await nodes.on("n1", lambda node: node.admin.placement.take_off(shard, holder))
 
 
 @pytest.mark.parametrize("leads", [False, True])

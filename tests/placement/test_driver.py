@@ -159,7 +159,7 @@ async def test_a_new_driver_waits_for_a_node_that_could_take_a_replica(offices: 
     placement_service = office_of(offices, ["abc"], "abcd")
     placement_service.dead.add("d")  # gossip has not found it yet
     await placement_service.second()
-    assert placement_service.driver.ready
+    assert not placement_service.driver.drain_progress("b")["can_stop"]
     with pytest.raises(Unavailable, match="just started"):
         placement_service.driver.take_off(2, "a", 0)
     for _ in range(3):
@@ -513,7 +513,8 @@ async def test_a_replica_can_just_go(offices: list[Office]) -> None:
     await placement_service.second()
     assert placement_service.driver.take_off(2, "a", 0) == (0, 1), "on this membership"
     assert placement_service.driver.take_off(2, "e", 0) == (0, 1)
-    assert placement_service.driver.take_off(77, "a", 0) == (0, None)
+    with pytest.raises(Unavailable, match="no leader has reported shard 77"):
+        placement_service.driver.take_off(77, "a", 0)
 
 
 async def test_who_wants_a_replica_gone_hears_that_the_operator_failed(offices: list[Office]) -> None:
