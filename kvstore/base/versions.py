@@ -45,6 +45,7 @@ class Feature(StrEnum):
     INVENTORY = "requiring an inventory in every data file, and verifying a leader's copy before a rebuild"
     YIELDING_PINS = "keeping history for a backup or a rewind without refusing writes"
     LINEAGE = "recording the cluster that a restore came from, and a follower's failures"
+    DETOURS = "relaying watches and administrative requests around a cut link"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -67,6 +68,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.INVENTORY: "0.5.0",
     Feature.YIELDING_PINS: "0.5.0",
     Feature.LINEAGE: "0.5.0",
+    Feature.DETOURS: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 
