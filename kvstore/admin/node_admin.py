@@ -21,6 +21,7 @@ from kvstore.admin.archives import ArchiveAdmin
 from kvstore.admin.calls import META_TIMEOUT_MS
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
+from kvstore.admin.detours import Detours
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.member_requests import DefragAdmin, MemberReports
 from kvstore.admin.membership import MembershipAdmin
@@ -81,6 +82,8 @@ class NodeAdmin:
         self._peers = peers
         self._gossip = gossip
         self._coordinator: Coordinator | None = None
+        self._detours = Detours(environment, peers, router.forwarder, gossip)
+        peers.deliver = self._detours.deliver
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.retention = Retention(host, peers, self.policy.cache)
         self.renewal_backlog = RenewalBacklog(router, peers)
@@ -166,6 +169,7 @@ class NodeAdmin:
         """Higher layers add their own handlers."""
         handlers = [
             calls.records.handled_by(self._records_here),
+            *self._detours.handlers,
             *self._membership.handlers,
             *self._shards.handlers,
             *self.placement.handlers,

@@ -3,7 +3,7 @@
 If a cluster secret is set, each request carries an HMAC-SHA-256 of its timestamp, path and body. A second one
 covers the length instead of the body, so that the receiver can verify it before reading.
 
-Invariant: the receiver never forwards a request (except an admission, once, to the leader), so there are no loops.
+Invariant: a receiver passes on only an admission, to the leader, and a `relay` (admin/detours), so there are no loops.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import base64
 import hashlib
 import hmac
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from io import BytesIO
 from typing import Any
 
@@ -85,6 +85,10 @@ def _recent_stamp(value: str, now_ms: int) -> int:
     return stamp
 
 
+class NoAnswer(Unavailable):
+    """As opposed to the peer's own refusal."""
+
+
 class PeerClient:
     """Client for the peer API. Methods raise the peer's KVError, or Unavailable if there is no reply.
 
@@ -100,6 +104,7 @@ class PeerClient:
         self._clock = clock
         self._session: aiohttp.ClientSession | None = None
         self._closed = False
+        self.deliver: Callable[[str, Call[Any], float], Awaitable[dict[str, Any]]] | None = None  # see admin/detours
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Sign future requests with the first secret."""
@@ -127,9 +132,15 @@ class PeerClient:
 
     async def admin(self, address: str, call: Call[R], *, seconds: float | None = None) -> R:
         """Run the call on the node at `address`, which must be responsible for it. `seconds` overrides its limit."""
-        body = msgspec.json.encode({"operation": call.operation.name, "arguments": call.arguments})
         seconds = call.operation.seconds if seconds is None else seconds
-        return call.decode_reply(await self._request(address, "POST", ADMIN_PATH, body, seconds=seconds))
+        if self.deliver is not None:
+            return call.decode_reply(await self.deliver(address, call, seconds))
+        return call.decode_reply(await self.ask(address, call.operation.name, call.arguments, seconds))
+
+    async def ask(self, address: str, operation: str, arguments: Mapping[str, Any], seconds: float) -> dict[str, Any]:
+        """One direct request, in JSON values."""
+        body = msgspec.json.encode({"operation": operation, "arguments": arguments})
+        return await self._request(address, "POST", ADMIN_PATH, body, seconds=seconds)
 
     async def records(self, address: str) -> Records:
         """Fetch the member records from a node that has a meta replica."""
@@ -153,7 +164,7 @@ class PeerClient:
         except (TimeoutError, OSError, aiohttp.ClientError, msgspec.DecodeError, UnicodeDecodeError) as error:
             unsent = isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError)
             cause = str(error) or type(error).__name__
-            raise Unavailable(f"no answer from {address}: {cause}", definite=unsent) from None
+            raise NoAnswer(f"no answer from {address}: {cause}", definite=unsent) from None
         if status >= 400:
             raise _error_of(answer)
         if not isinstance(answer, dict):

@@ -124,6 +124,11 @@ class Link:
             seconds = WATCH_SECONDS * timeout_scale
             self._watch = asyncio.get_running_loop().call_later(seconds, self._look, has_moved, timeout_scale)
 
+    def expect_answer(self) -> None:
+        """Count the link's silence from now on, although no request waits on it."""
+        if not self._quiet_looks:
+            self._progress_at, self._quiet_looks = self.channel.progress_at, 1
+
     def _look(self, has_moved: Callable[[int], bool], timeout_scale: float) -> None:
         self._watch = None
         if self._progress_at != self.channel.progress_at:
@@ -196,6 +201,15 @@ class Forwarder:
         if has_failed and not self._closed:
             self._start_opening(address)
         return not has_failed
+
+    def probe(self, address: str) -> None:
+        """Test the link, so that `reaches` knows within OPEN_SECONDS."""
+        link = self._links.get(address)
+        if link is not None and not link.reader.done():
+            link.expect_answer()
+            link.watch(partial(self._has_moved, address), self.timeout_scale)
+        elif not self._closed:
+            self._start_opening(address)
 
     def _has_moved(self, address: str, shard: int) -> bool:
         return self.leader_of(shard) not in (None, address)

@@ -74,7 +74,7 @@ class ShardRouter:
         self.environment = environment
         self._limits = environment.config.limits.for_keyspace(etcd=True)  # the front ends check each keyspace's own
         self._map = shard_map
-        self._forwarder = forwarder
+        self.forwarder = forwarder
         forwarder.leader_of = self._leader_address
         self._relay = Relay(shard_map, forwarder, self._limits, environment.memory.requests)
         self._followers = FollowerReads(environment, forwarder, self.ask_here)
@@ -93,9 +93,9 @@ class ShardRouter:
         replica = self._host.core.replicas.get(shard)
         return None if replica is None or replica.state is None else replica
 
-    def mutate(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
+    def mutate(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo, from_peer: bool = True) -> None:
         """Stage at the local replica, forward on request, or redirect."""
-        if frame.forward and self._relayed(frame, reply):
+        if frame.forward and self.relayed(frame, reply, from_peer):
             return
         replica = self.replica(frame.shard)
         if replica is None:
@@ -103,9 +103,9 @@ class ShardRouter:
         else:
             stage_write(self._host, replica, frame, operations, reply)
 
-    def read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> None:
+    def read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo, from_peer: bool = True) -> None:
         """Read at the local replica, forward on request, or redirect. A queued read waits for `begin_reads`."""
-        if frame.forward and self._relayed(frame, reply):
+        if frame.forward and self.relayed(frame, reply, from_peer):
             return
         replica = self.replica(frame.shard)
         if replica is None:
@@ -113,8 +113,11 @@ class ShardRouter:
         else:
             queue_read(self._host, replica, frame, operations, reply)
 
-    def _relayed(self, frame: Mutate | Read, reply: ReplyTo) -> bool:
-        """Pass the frame on. False if this node leads the shard or knows no better node, and must answer itself."""
+    def relayed(self, frame: Mutate | Read, reply: ReplyTo, from_peer: bool) -> bool:
+        """Pass the frame on. False if this node leads the shard or knows no better node, and must answer itself.
+
+        A peer's frame is already on a detour, and gets no second one.
+        """
         route = self._map.get(frame.shard)
         if route is None or route.keyspace == SYSTEM_KEYSPACE or self._host.leads(route.id):
             return False
@@ -123,7 +126,7 @@ class ShardRouter:
         except Unavailable:
             return False
         self.environment.metrics.stream_forwarded += 1
-        self._relay.send(address, frame, reply)
+        self._relay.send(address, frame, reply, None if from_peer else self._detour(route, frame))
         return True
 
     def _has_replica(self, shard: int) -> bool:
@@ -302,17 +305,19 @@ class ShardRouter:
         if (detour := self._detour(route, frame)) is None:
             address = self._next_hop(route, usable=usable)
             try:
-                return await self._forwarder.ask(address, frame)
+                return await self.forwarder.ask(address, frame)
             except Unavailable:  # it was not sent
                 if (detour := self._detour(route, frame)) is None:
                     self._map.forget_leader(route.id, address)
                     raise
-        return await self._forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
+        return await self.forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
 
     def _detour(self, route: Route, frame: Mutate | Read) -> str | None:
         """The address of a replica that can relay the frame, if the leader cannot be reached from here."""
-        own, reaches = self.environment.config.advertise_address, self._forwarder.reaches
-        if route.address is None or route.address == own or reaches(route.address) or isinstance(frame, Poll):
+        own, reaches = self.environment.config.advertise_address, self.forwarder.reaches
+        if route.address is None or route.address == own or reaches(route.address):
+            return None
+        if isinstance(frame, Poll) and not self.environment.cluster_version.allows(Feature.DETOURS):
             return None
         others = [address for _, address, _ in route.replicas if address != own and reaches(address)]
         return self.environment.rng.choice(others) if others else None

@@ -183,7 +183,7 @@ class Service:
             return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
         if self._handlers is not None and not ATOMIC.isdisjoint(map(type, operations)):
             reply = partial(self._handlers.pass_on, Call(keyspace, frame, self._caller), operations, reply)
-        return self._router.mutate(frame, operations, reply)
+        return self._router.mutate(frame, operations, reply, self._caller.peer)
 
     def read(self, frame: Read, reply: ReplyTo, operations: list[ReadOperation] | None = None) -> None:
         try:
@@ -196,7 +196,7 @@ class Service:
             return reply(_refusal(frame, error))
         if self._handlers is not None and self._handlers.takes(keyspace, operations):
             return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
-        return self._router.read(frame, operations, reply)
+        return self._router.read(frame, operations, reply, self._caller.peer)
 
     def _keyspace_of(self, frame: Mutate | Read) -> int | Refused:
         """The keyspace of the frame's shard, or a refusal that needs no decoding.
@@ -435,11 +435,13 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operation, *others = ops.decode_reads(frame.operations, self._limits)
-            if others or frame.forward or not isinstance(operation, ops.ReadChanges):
-                raise Invalid("a Poll takes exactly one ReadChanges, and cannot be forwarded")
+            if others or (frame.forward and not self._caller.peer) or not isinstance(operation, ops.ReadChanges):
+                raise Invalid("a Poll takes exactly one ReadChanges, and only a node may have it forwarded")
             self._admit(keyspace, [operation], frame)
         except KVError as error:
             return reply(_refusal(frame, error))
+        if frame.forward and self._router.relayed(frame, reply, from_peer=True):
+            return None
         return hub.poll(frame, operation, reply)
 
     def _require_hub(self) -> WatchHub:

@@ -28,6 +28,7 @@ records {} {"records":"kA=="}
 defrag {"name":"n"} {"name":"n"}
 is_defragmenting {} {"busy":true}
 member_report {"name":"n","path":"/metrics"} {"report":"text"}
+relay {"address":"a:1","name":"pulse","arguments":{},"seconds":1.5} {"wall_ms":1}
 pulse {} {"wall_ms":1}
 census {} {"driver":"n"}
 etcd_urls {} {"urls":{"":["http://a:2"]}}

@@ -86,7 +86,7 @@ class Nodes:
         self[name].host.environment.state_store.write_frozen = lambda *_, **__: None
 
 
-def simulated_nodes(count=3, joining=0):
+def simulated_nodes(count=3, joining=0, etcd_keyspaces=()):
     """Runs the test on a settled cluster with the default timeouts."""
 
     def decorate(scenario):
@@ -104,7 +104,7 @@ def simulated_nodes(count=3, joining=0):
             )  # fmt: skip
             loop = VirtualLoop()
             try:
-                cluster = SimCluster(loop, options, random.Random(1))
+                cluster = SimCluster(loop, options, random.Random(1), etcd_keyspaces)
                 loop.run_until_complete(settled(cluster, parameters))
                 assert cluster.crashes == []
             finally:
