@@ -143,7 +143,7 @@ class ShardBackups:
     ) -> ShardBackup:
         """Likewise for the changes between two cuts, of which the earlier has `pin`. The range may end earlier."""
         async with self._opening(shard, is_increment=True) as (replica, _):
-            await self._between_deletions(replica)
+            await self._until_readable(replica)
             state, store = replica.state, self.environment.state_store
             if not self._lives(replica) or replica.installing or state is None or state.merging is not None:
                 raise Unavailable("the replica was stopped, replaced or frozen for a merge during the backup")
@@ -241,11 +241,19 @@ class ShardBackups:
         assert isinstance(answer, Results)
         return 0 if replica.state is None else replica.state.applied_index
 
-    async def _between_deletions(self, replica: Replica) -> None:
+    async def _until_readable(self, replica: Replica) -> None:
+        """Wait for the end of a large delete, and of a defragmentation, which would close the backup."""
+        store = self.environment.state_store
+
+        def is_readable() -> bool:
+            return not self._lives(replica) or not (store.is_rewriting or _is_deleting(replica))
+
         try:
             async with asyncio.timeout(DELETION_SECONDS_MAX):
-                await self._host.until(lambda: not (self._lives(replica) and _is_deleting(replica)))
+                await self._host.until(is_readable)
         except TimeoutError:
+            if store.is_rewriting:
+                raise Unavailable("this node is defragmenting its state file") from None
             raise Unavailable("a large delete is in progress in the shard") from None
 
     async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource:
@@ -261,7 +269,7 @@ class ShardBackups:
             opened.append(one)
             return True
 
-        await self._between_deletions(replica)
+        await self._until_readable(replica)
         try:
             async with asyncio.timeout(FLUSH_SECONDS_MAX):
                 await self._host.until(reached)

@@ -159,13 +159,20 @@ class Defragmenter:
         began = environment.clock.perf()
         logger.info("defragmenting, because the disk is %s", "full" if full else "filling")
         environment.metrics.automatic_defrags += 1
+        done = list(stores)
+
+        def is_wanted(store: _Store) -> bool:
+            if store is self._state and self._state.is_copying and not full:  # a reader has begun since the decision
+                done.remove(store)
+            return store in done
+
         try:
-            await self._rewrite(stores, only_if_wasteful=True)
+            await self._rewrite(stores, only_if_wasteful=True, is_wanted=is_wanted)
         finally:
             ended = environment.clock.perf()
             self._rest_until = ended + REST_FACTOR * (ended - began)
             if not full:  # a run on a full disk may come in the middle of a delete, which then frees more
-                self._due_at |= dict.fromkeys(stores, ended + environment.config.defrag_seconds)
+                self._due_at |= dict.fromkeys(done, ended + environment.config.defrag_seconds)
 
     async def _on_request(self) -> dict[str, Any]:
         environment = self._host.environment
@@ -195,12 +202,19 @@ class Defragmenter:
         require_space(self._host.environment.config.data, 0)  # shortening the logs writes, too
         self._host.flusher.trim_logs()
 
-    async def _rewrite(self, stores: Sequence[_Store], *, only_if_wasteful: bool) -> int:
+    async def _rewrite(
+        self,
+        stores: Sequence[_Store],
+        *,
+        only_if_wasteful: bool,
+        is_wanted: Callable[[_Store], bool] = lambda store: True,
+    ) -> int:
         if sum(map(_live_bytes, stores)) > HAND_OVER_BYTES:
             await self._host.hand_over()
         released = 0
         errors = []
-        for store in sorted(stores, key=_live_bytes):  # the smaller copy may make room for the larger one
+        # The smaller copy may make room for the larger one.
+        for store in filter(is_wanted, sorted(stores, key=_live_bytes)):
             try:
                 released += await store.defragment(only_if_wasteful=only_if_wasteful)
             except KVError as error:

@@ -14,6 +14,7 @@ from statistics import median_low
 
 from kvstore.base.damage import Repair
 from kvstore.base.health import NAMED_PEERS_MAX, STALLS, Ailment, HealthRecord, Reason, Severity, Vitals
+from kvstore.base.pool import BULK
 from kvstore.host.abdication import SLOWER_FLUSH, Abdication
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
@@ -63,7 +64,9 @@ class HealthMonitor:
     def tick(self, now_ms: int) -> None:
         """Call before the flusher's tick, which may start the next flush."""
         if self._flusher.in_flight:
-            self._flushing_ms += self._environment.config.tick_ms
+            # Waiting for a defragmentation is no fault of the disk, and harmless until the memtable is full.
+            if not self._environment.state_store.is_rewriting or self._environment.memtable_is_full(BULK):
+                self._flushing_ms += self._environment.config.tick_ms
         elif self._flushing_ms:
             self._flushing_ms, self._flushed_ms = 0, self._flushing_ms
         peers = self._core.peer_set.current

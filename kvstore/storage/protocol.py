@@ -351,8 +351,12 @@ class StateStore(Protocol):
         """
 
     # -- snapshots
+    @property
+    def is_rewriting(self) -> bool:
+        """Whether the file is being defragmented. Flushes wait meanwhile, and its end closes snapshots and views."""
+
     def open_snapshot(self, group: int, start: bytes, end: bytes, *, sessions: bool = True) -> SnapshotReader | None:
-        """Open the shard as last flushed. Returns None if it has no image or a flush is completing; retry later.
+        """Open the shard as last flushed. None if it has no image, a flush is ending or `is_rewriting`; retry later.
 
         `start` and `end` are the range of the *flushed* image (`shards()`). A backup may pass a subrange and
         `sessions=False`, which limits the chunks to users' records: no sessions, planes or history. Raises FileDamaged.

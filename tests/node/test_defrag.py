@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -11,9 +14,12 @@ import pytest
 from kvstore.base.errors import DiskFull, NotFound
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.host.defrag import Defragmenter
+from kvstore.storage.defrag import DefragJob
 from kvstore.storage.disk_watch import DiskWatch
+from kvstore.storage.state.chunks import decode_chunk
 from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl, all_know
 
 
@@ -177,6 +183,70 @@ async def test_only_a_full_disk_is_defragmented_if(monkeypatch: pytest.MonkeyPat
         disks.room = 32 * MIB
         await disks.assert_no_run(cluster)
         disks.room = -200 * MIB
+        await state_files(cluster, wasteful=False)
+
+
+@contextlib.asynccontextmanager
+async def long_copy(monkeypatch: pytest.MonkeyPatch, store: LmdbStateStore) -> AsyncIterator[None]:
+    """The state file is being copied until the block ends."""
+    began, may_end, copy = threading.Event(), threading.Event(), DefragJob._copy
+    monkeypatch.setattr(DefragJob, "_copy", lambda *arguments: (began.set(), may_end.wait(60), copy(*arguments)))
+    copying = asyncio.ensure_future(store.defragment())
+    try:
+        await until(began.is_set)
+        yield
+    finally:
+        may_end.set()
+        await copying
+
+
+async def test_a_long_copy_is_no_slow_flush_until_it_holds_up_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.host.health.CHECK_MS", 50)
+    async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
+        host = cluster.nodes["n1"].host
+        environment = host.environment
+        async with long_copy(monkeypatch, environment.state_store):
+            await client.put("k", "v")
+            await until(lambda: host.flusher.in_flight)
+            before = host.health._flushing_ms
+            monkeypatch.setattr("kvstore.host.health.STUCK_FLUSH_MS", before + 100)
+            await asyncio.sleep(0.5)
+            assert "slow_flush" not in environment.health.record.ailments
+            with monkeypatch.context() as patch:
+                patch.setattr(type(environment), "memtable_is_full", lambda *_: True)
+                await until(lambda: "slow_flush" in environment.health.record.ailments)
+
+
+async def test_a_backup_that_begins_during_a_copy_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
+        node = cluster.nodes["n1"]
+        await client.put("k", "v")
+        (await node.admin.backups.open(2, b"", b"")).close()  # flushes, so the next one has nothing to wait for
+        async with long_copy(monkeypatch, node.host.environment.state_store):
+            opening = asyncio.ensure_future(node.admin.backups.open(2, b"", b""))
+            await asyncio.sleep(0.3)
+        with contextlib.closing(await opening) as backup:
+            assert len(list(decode_chunk(backup.chunk(0)).pairs())) == 1
+
+
+async def test_an_automatic_run_gives_way_to_a_backup_that_began_after_its_decision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    disks, backups = Disks(monkeypatch), []
+    async with LocalCluster(1, flush_interval_ms=50) as cluster:
+        node = cluster.nodes["n1"]
+
+        async def allow(*, full: bool) -> bool:
+            if not backups:
+                backups.append(await node.admin.backups.open(2, b"", b""))
+            return True
+
+        monkeypatch.setattr(node.admin.defrag.local, "_peers_allow", allow)
+        await waste(cluster)
+        disks.room = 32 * MIB
+        await until(lambda: backups and not node.admin.defrag.is_busy)
+        with contextlib.closing(backups[0]) as backup:
+            assert backup.chunk(0)
         await state_files(cluster, wasteful=False)
 
 

@@ -108,6 +108,7 @@ class EnvStateStore(ABC):
         self._cache = RecordCache(RECORD_CACHE_BYTES)
         self._counts = IntervalCounts(self._walk)
         self._snapshots: set[LmdbSnapshot] = set()
+        self._rewrites = 0  # defragmentations that are queued or running
         self._installs: dict[int, InstallProgress] = {}
         self._settled_at_once = settled_at_once
         try:
@@ -422,7 +423,7 @@ class EnvStateStore(ABC):
 
     def open_snapshot(self, group: int, start: bytes, end: bytes, *, sessions: bool = True) -> LmdbSnapshot | None:
         image = self._images.get(group)
-        if image is None:
+        if image is None or self.is_rewriting:
             return None
         txn = self._begin()
         if self._tables.frozen_queued and txn.txn.id() != self._visible_txn_id:
@@ -439,6 +440,10 @@ class EnvStateStore(ABC):
         self._snapshots.add(flushed)
         tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
         return LayeredView(flushed, tables, self.free, ranges)
+
+    @property
+    def is_rewriting(self) -> bool:
+        return self._rewrites > 0
 
     @property
     def is_copying(self) -> bool:
@@ -657,7 +662,11 @@ class LmdbStateStore(EnvStateStore):
         """Rewrite the file without its free pages; see `DefragJob.result`."""
         job = DefragJob(self.file, STATE_LAYOUT, only_if_wasteful=only_if_wasteful)
         self._submit(job, nobody_waits, job.finish)
-        return await job.result()
+        self._rewrites += 1
+        try:
+            return await job.result()
+        finally:
+            self._rewrites -= 1
 
 
 def _iterate(
