@@ -146,6 +146,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The lock that fences this write is no longer held.",
         hint="Acquire the lock again, and reread the data that it protects.",
     ),
+    "node_unhealthy": replace(
+        CODES[Code.CONFLICT],
+        meaning="The node is unhealthy, and would pass the leadership on at once.",
+        hint="Choose another node, or run `kvctl doctor` and correct the cause.",
+    ),
     "lease_not_found": replace(
         CODES[Code.NOT_FOUND],
         meaning="The lease does not exist: it has expired or was revoked.",
@@ -288,6 +293,10 @@ class FenceLost(Conflict):
     reason = "fence_lost"
 
 
+class NodeUnhealthy(Conflict):
+    reason = "node_unhealthy"
+
+
 class Locked(Overloaded):
     reason = "locked"
 
@@ -334,7 +343,7 @@ _BY_REASON = {
     (kind.code, kind.reason): kind
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
-        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged,
+        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy,
     )
 }  # fmt: skip
 

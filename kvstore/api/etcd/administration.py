@@ -13,7 +13,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.directory import Directory
 from kvstore.api.etcd.privileges import SERVICE, Privileges
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
-from kvstore.base.errors import DiskFull, KVError, NotFound, Unavailable
+from kvstore.base.errors import DiskFull, KVError, NodeUnhealthy, NotFound, Unavailable
 from kvstore.service.availability import Availability
 from kvstore.service.protocol import Admin
 
@@ -65,7 +65,7 @@ class Administration:
                 await self._admin.transfer(route.id, target)
             except NotFound:  # a learner
                 raise errors.BAD_TRANSFEREE() from None
-            except Unavailable as error:  # not "no leader": the old one usually stays
+            except (Unavailable, NodeUnhealthy) as error:  # not "no leader": the old one usually stays
                 raise RpcError(Status.FAILED_PRECONDITION, f"kvstore: {error.message}") from None
             loop = asyncio.get_running_loop()
             deadline = loop.time() + ROUTE_SECONDS_MAX
