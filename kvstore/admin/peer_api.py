@@ -23,7 +23,7 @@ from kvstore.admin import calls
 from kvstore.admin.rpc import Call, R
 from kvstore.base.clock import Clock
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
-from kvstore.base.errors import ERRORS, Code, Invalid, KVError, Unauthenticated, Unavailable
+from kvstore.base.errors import Code, Invalid, KVError, Unauthenticated, Unavailable, error_type
 from kvstore.meta.bootstrap import ASK_SECONDS, FoundingState
 from kvstore.meta.members import MemberRecord, Records
 from kvstore.meta.replacement import Verdict
@@ -206,6 +206,6 @@ def _error_of(answer: Any) -> KVError:
     message = str(answer.get("detail") or answer.get("title") or "")
     definite = False if answer.get("definite") is False else None
     try:
-        return ERRORS[Code[str(answer.get("code"))]](message, definite=definite)
+        return error_type(Code[str(answer.get("code"))], str(answer.get("reason")))(message, definite=definite)
     except KeyError:
         return Invalid(message, definite=definite)

@@ -19,6 +19,7 @@ from kvstore.admin.status import key_json
 from kvstore.base.errors import (
     Conflict,
     Invalid,
+    NodeUnhealthy,
     NotFound,
     Unavailable,
 )
@@ -185,6 +186,9 @@ class ShardAdmin:
         if progress is None or not progress.is_active or self._host.core.liveness.is_gone(place.node):
             # The attempt would block the shard's writes for an election timeout.
             raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
+        if self._host.health.would_undo_transfer(replica, place.replica_id):
+            ailments = ", ".join(self._environment.health.peers[place.node].acute)
+            raise NodeUnhealthy(f"{node} is unhealthy ({ailments}), and would pass on the leadership of shard {shard}")
         try:
             replica.raw.transfer_leader(place.replica_id)
         except RaftError as error:

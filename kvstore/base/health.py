@@ -101,6 +101,11 @@ class Vitals(msgspec.Struct, array_like=True, frozen=True):
     reached: _Texts = ()  # those of the receiver's `missing` that it does hear
     dropouts: _Count = 0  # of the receiver, as the sender saw them
     probation_ms: _Count = 0  # what remains of the receiver's probation for those
+    acute: _Texts = ()  # the ailments for which it gives up leaders now; a stall stays in `ailments` after its end
+
+    @property
+    def severity(self) -> Severity:
+        return Severity.FAILING if self.stopping else severity_of(self.ailments, recovering=self.recovering)
 
 
 class NodeHealth:
@@ -113,6 +118,4 @@ class NodeHealth:
     def severity_of(self, node: str) -> Severity:
         """A peer that sends no vitals counts as healthy, since releases before 0.5.0 send none."""
         vitals = self.peers.get(node)
-        if vitals is None:
-            return Severity.HEALTHY
-        return Severity.FAILING if vitals.stopping else severity_of(vitals.ailments, recovering=vitals.recovering)
+        return Severity.HEALTHY if vitals is None else vitals.severity

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from kvstore.base.health import Ailment, Severity, severity_of
+from kvstore.base.health import Ailment, Severity, Vitals, severity_of
 from kvstore.host.core import HostCore
 from kvstore.replica.replica import Replica
 
 PAUSE_MS_MIN = 2_000
 PAUSE_MS_MAX = 64_000
 SLOWER_FLUSH = 4  # under heavy load all flushes are long, so one counts as slow only beside a quarter of its duration
+_HEALTHY = Vitals()  # stands for a release that sends none
 
 
 class Abdication:
@@ -59,14 +60,22 @@ class Abdication:
                 handed = True
         return handed
 
-    def _may_succeed(self, node: str, ailments: Collection[str], flush_ms: int) -> bool:
-        health = self._core.environment.health
-        if not self._core.liveness.is_alive(node) or health.severity_of(node) >= severity_of(ailments):
+    def would_hand_over(self, leader: Replica, target: int, own: Vitals) -> bool:
+        """What `hand_over` would do on the voter `target` if it led the group, judged by its vitals and this node's."""
+        theirs = self._core.environment.health.peers.get(leader.node_of.get(target, ""))
+        if theirs is None or not theirs.acute:
             return False
-        if (vitals := health.peers.get(node)) is None:
-            return True
-        flushes_alike = Ailment.SLOW_FLUSH in ailments and SLOWER_FLUSH * vitals.flush_ms > flush_ms
-        return not flushes_alike and Ailment.DAMAGE not in vitals.ailments
+        absent = self._core.hibernation.absent(leader)
+        if Ailment.SLOW_LOG in theirs.acute and not leader.raw.has_quorum_without([target, *absent]):
+            return False
+        others = {leader.node_of.get(peer, "") for peer in leader.raw.voter_peers if peer != target}
+        return _is_fitter(own, theirs.acute, theirs.flush_ms) or any(
+            self._may_succeed(node, theirs.acute, theirs.flush_ms) for node in others.difference(theirs.missing)
+        )
+
+    def _may_succeed(self, node: str, ailments: Collection[str], flush_ms: int) -> bool:
+        vitals = self._core.environment.health.peers.get(node, _HEALTHY)
+        return self._core.liveness.is_alive(node) and _is_fitter(vitals, ailments, flush_ms)
 
     def _nodes_behind(self, leader: Replica) -> Iterator[str]:
         """Nodes of the voters that have not persisted what the leader had at the last check."""
@@ -78,3 +87,9 @@ class Abdication:
     def _unable_to_persist(self, leader: Replica, behind: Collection[str]) -> list[int]:
         absent = self._core.hibernation.absent(leader)
         return [leader.replica_id, *absent, *(peer for peer, node in leader.node_of.items() if node in behind)]
+
+
+def _is_fitter(vitals: Vitals, ailments: Collection[str], flush_ms: int) -> bool:
+    """Whether a node with these vitals may take over from one with these ailments."""
+    flushes_alike = Ailment.SLOW_FLUSH in ailments and SLOWER_FLUSH * vitals.flush_ms > flush_ms
+    return vitals.severity < severity_of(ailments) and not flushes_alike and Ailment.DAMAGE not in vitals.ailments

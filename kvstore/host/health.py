@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Callable
 from statistics import median_low
 
+from msgspec.structs import replace
+
 from kvstore.base.damage import Repair
 from kvstore.base.health import NAMED_PEERS_MAX, STALLS, Ailment, HealthRecord, Reason, Severity, Vitals
 from kvstore.base.pool import BULK
@@ -19,6 +21,7 @@ from kvstore.host.abdication import SLOWER_FLUSH, Abdication
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
 from kvstore.host.probation import PeerAbsences, Probation
+from kvstore.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +61,7 @@ class HealthMonitor:
         self._unreachable_checks: Counter[str] = Counter()  # likewise, by peer
         self._stalls: dict[Ailment, tuple[str, int]] = {}  # the last text of each, and until when it is kept
         self._found: dict[Ailment, str] = {}  # the reasons as of the last check, without drop-outs
+        self._acute: tuple[str, ...] = ()  # see `Vitals.acute`
 
     # -- input
 
@@ -113,6 +117,10 @@ class HealthMonitor:
         seen = self._absences.dropouts.get(node)
         return seen is not None and seen.left_ms(self._environment.clock.boot_ms()) > 0
 
+    def would_undo_transfer(self, leader: Replica, target: int) -> bool:
+        """Whether that voter's node would pass the group's leadership on at its next check."""
+        return self._abdication.would_hand_over(leader, target, self._own_vitals())
+
     def _has_announced_stop(self, node: str) -> bool:
         return node in self._health.peers and self._health.peers[node].stopping
 
@@ -139,6 +147,7 @@ class HealthMonitor:
         self._found = found
         self._publish(now_ms)
         acute |= self._dropouts(now_ms)[1]
+        self._acute = tuple(acute)
         if acute:
             self._hand_over(now_ms, acute)
         self._abdication.mark(unwell=bool(self._health.record.reasons) or log_ms > CHECK_MS)
@@ -201,19 +210,27 @@ class HealthMonitor:
         if record.severity != before.severity:
             self._on_change()
 
+    def _own_vitals(self) -> Vitals:
+        """The fields that say how this node is."""
+        record = self._health.record
+        return Vitals(
+            ailments=record.ailments,
+            acute=self._acute,
+            recovering=record.severity == Severity.RECOVERING,
+            stopping=self.is_stopping,
+            flush_ms=max(self._flushing_ms, self._flushed_ms),
+        )
+
     def _send_vitals(self, now_ms: int) -> None:
-        environment, absences, record = self._environment, self._absences, self._health.record
+        environment, absences, own = self._environment, self._absences, self._own_vitals()
         for node in absences.present:
             last, dropouts = self._health.peers.get(node), absences.dropouts.get(node)
-            vitals = Vitals(
+            vitals = replace(
+                own,
                 boot_ms=now_ms,
                 echo_ms=0 if last is None else last.boot_ms + now_ms - self._arrived_ms[node],
                 wall_ms=max(0, environment.clock.wall_ms()),
                 host=environment.config.labels.get("host", ""),
-                ailments=record.ailments,
-                recovering=record.severity == Severity.RECOVERING,
-                stopping=self.is_stopping,
-                flush_ms=max(self._flushing_ms, self._flushed_ms),
                 missing=tuple(absences.missing[:NAMED_PEERS_MAX]),
                 reached=() if last is None else tuple([one for one in last.missing if one in absences.present]),
                 dropouts=0 if dropouts is None else dropouts.failures,

@@ -12,7 +12,7 @@ import pytest
 from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import VirtualLoop
-from kvstore.base.errors import NotFound, Unavailable
+from kvstore.base.errors import Conflict, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.operations import Get, Put, encode
 from kvstore.placement.driver import PlacementDriver
@@ -164,6 +164,39 @@ async def test_leaders_move_to_the_node_that_reaches_both_ends_of_a_cut_link(nod
     assert await nodes.can_stop(one)
     heal()
     await until(lambda: nodes.led_by(one) or nodes.led_by(other), seconds=20)
+
+
+@simulated_nodes()
+async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
+    async def transfer(name):
+        through = nodes.but(nodes.leader())[0]
+        await nodes.on(through, lambda node: node.admin.transfer(DEFAULT_SHARD, name))
+        await asyncio.sleep(3)
+        assert nodes.leader() == name
+
+    await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
+    sick = nodes.but(nodes.leader())[0]
+    nodes[sick].clock.offset_ms = HOUR_MS
+    await asyncio.sleep(7)
+    with pytest.raises(Conflict, match=f"{sick} is unhealthy .clock.") as refused:
+        await transfer(sick)
+    assert (refused.value.reason, refused.value.definite) == ("node_unhealthy", True)
+
+    for name in nodes.but(sick):  # nobody is better off
+        nodes[name].host.health._wrong_clock = lambda: "its clock is off too"
+    await asyncio.sleep(3)
+    await transfer(sick)
+
+    for name in nodes.but(sick):
+        del nodes[name].host.health._wrong_clock
+    await until(lambda: nodes.leader() not in (sick, None), seconds=5)
+    nodes[sick].clock.offset_ms = 0
+    nodes[sick].host.health._slow_log = lambda _: "a log write has waited"
+    await asyncio.sleep(2)
+    del nodes[sick].host.health._slow_log
+    await asyncio.sleep(2)
+    assert nodes.ailments(sick) == ["slow_log"]  # but it is over
+    await transfer(sick)
 
 
 @simulated_nodes(joining=1)
