@@ -107,6 +107,7 @@ class NodeAdmin:
             node=self,
             placement_service=lambda: self.placement.placement_service,
             is_defragmenting=lambda: self.defrag.is_busy,
+            replacing=lambda: self._membership.replacement.asking(),
             started_ms=started_ms,
         )
         self._status = NodeStatus(
@@ -121,7 +122,7 @@ class NodeAdmin:
             started_ms=started_ms,
         )
         self._readiness = Readiness(host, router)
-        self._membership = MembershipAdmin(
+        self._membership: MembershipAdmin = MembershipAdmin(
             host,
             environment,
             router,

@@ -120,9 +120,10 @@ class Observation:
         node: NodeAccess,
         placement_service: Callable[[], PlacementService],
         is_defragmenting: Callable[[], bool],
+        replacing: Callable[[], list[str]],
         started_ms: int,
     ) -> None:
-        """`started_ms`: on the boot clock."""
+        """`replacing`: the ids of the members that are asking to be replaced. `started_ms`: on the boot clock."""
         self._host = host
         self._environment = environment
         self._router = router
@@ -131,6 +132,7 @@ class Observation:
         self._node = node
         self._placement_service = placement_service
         self._is_defragmenting = is_defragmenting
+        self._replacing = replacing
         self._started_ms = started_ms
         self.health = Health(environment.metrics, environment.clock)
         self.disk = DiskReport(environment, started_ms)
@@ -256,6 +258,7 @@ class Observation:
             "unheard": self._host.core.unheard_peers()[:PULSES_MAX],
             "stopping": self._host.health.is_stopping,
             "defragmenting": self._is_defragmenting(),
+            "replacing": self._replacing(),
             "disk": self.disk.summary(),
         }
 

@@ -128,10 +128,28 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
             starting = asyncio.create_task(cluster.start("n3"))
             await until(lambda: asked)
             found = orjson.loads((await asyncio.to_thread(ctl, "doctor", "-o", "json", exit_code=1)).stdout)
-            table = (await asyncio.to_thread(ctl, "status")).stdout
+            commands = (["status"], ["members"], ["top", "--once"])
+            tables = [(await asyncio.to_thread(ctl, *command)).stdout for command in commands]
         await starting
     assert [one["check"] for one in found if one["check"] in ("node_down", "node_replacing")] == ["node_replacing"]
-    assert ["n3", "replacing"] in [line.split()[:2] for line in table.splitlines()]
+    for table in tables:
+        assert ["n3", "replacing"] in [line.lstrip("■ ").split()[:2] for line in table.splitlines()], table
+
+
+async def test_members_and_top_show_the_reasons_of_a_node_that_is_no_peer(monkeypatch):
+    async with LocalCluster(nodes=2, labels={"host": "rack7"}, **QUICK) as cluster:
+        ctl, sick = Kvctl(cluster.address("n1")), cluster.nodes["n2"].host
+        monkeypatch.setattr(sick.health, "_send", lambda *_: None)
+        monkeypatch.setattr(sick.health, "_wrong_clock", lambda: "its clock is 9.0 s behind the majority's")
+        await until(lambda: sick.environment.health.record.reasons)
+        cluster.nodes["n1"].host.environment.health.peers.clear()
+        members = (await asyncio.to_thread(ctl, "members")).output
+        listed = orjson.loads((await asyncio.to_thread(ctl, "members", "-o", "json")).stdout)
+        top = (await asyncio.to_thread(ctl, "top", "--once")).stdout
+    assert [one["ailments"] for one in listed] == [[], ["clock"]]
+    assert "alive, clock" in members
+    for text in (members, top):
+        assert "n2 on host rack7 is unhealthy: its clock is 9.0 s behind the majority's" in text
 
 
 def test_a_skipped_check_fails_the_command_unless_it_is_allowed(monkeypatch):

@@ -131,6 +131,7 @@ const reasonsOf = (node) => node.health?.reasons ?? [];
 const AILMENTS = { clock: "clock off", unreachable: "link cut", dropouts: "unsteady" };
 
 function stateOf(node) {
+  if (node.replacing) return { text: "replacing", level: "warning", up: false };
   if (node.state === "dead" || node.state === "left") return { text: node.state, level: "bad", up: false };
   if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "unreachable", level: "bad", up: false };
   if (node.state === "suspect") return { text: "suspect", level: "warning", up: true };

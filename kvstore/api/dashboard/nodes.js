@@ -82,6 +82,7 @@ function meter(share, text, { level = "meter", tint } = {}) {
 const isSelf = (node) => node.name === cluster.hello?.node;
 const roundTrip = (node) => [millis(node.state.up ? node.round_trip_ms : null)];
 function healthNotes(node) {
+  if (node.replacing) return ["it has lost its data directory, and is replacing itself"];
   if (reasonsOf(node).length) return reasonsOf(node).map((reason) => reason.text);
   return node.health?.probation_seconds ? [`no leaders for ${duration(node.health.probation_seconds * 1000)}`] : [];
 }

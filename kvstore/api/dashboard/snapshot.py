@@ -158,6 +158,7 @@ def node_rows(
 ) -> list[Json]:
     """One row per member, in order. `answers` is None if the node was not polled."""
     placed = census.get("nodes", {})
+    replacing = {node for pulse in pulses.values() if pulse for node in pulse.get("replacing", ())}
     rows = []
     for member in members:
         node = member["node_id"]
@@ -174,6 +175,7 @@ def node_rows(
                 "labels": member["labels"],
                 "version": member["version"],
                 "answers": pulse is not None if node in pulses else None,
+                "replacing": node in replacing,  # it runs, but answers nothing until it has a new identity
                 "slow": bool((pulse or {}).get("slow")),
                 "draining": place.get("draining", False),
                 "disk_full": place.get("disk_full", False) or bool((pulse or {}).get("disk_full")),

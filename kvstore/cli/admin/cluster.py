@@ -28,6 +28,7 @@ from kvstore.cli.cluster_status import (
     shard_views,
     titled,
 )
+from kvstore.cli.diagnosis.observed import NodeSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Reached, reach_all
@@ -190,20 +191,37 @@ def _number(values: Any, name: str) -> int | None:
 async def members(target: Target) -> None:
     """List the cluster's members and their states.
 
-    This is the gossip view of the node that answers, with the kinds of ill health that its peers report. FOR is the
+    This is the gossip view of the node that answers, with each member's reasons for ill health. FOR is the
     time in the current state, RTT the probe round-trip time, and HEARD the time since the last reply. INCARNATION
     increases when a node restarts or refutes a report that it is down. Narrow terminals omit some columns; -o json
     includes all fields.
     """
     async with target.rest() as rest:
         content = await rest.get("/v1/members")
+        listed = _list(content, "members")
+        seen = await _ask_members(rest) if any(row.get("ailments", []) != [] for row in listed) else {}
+    for row in listed:
+        if (one := seen.get(row.get("node_id", ""))) is not None and one.row.get("health"):
+            row["ailments"] = list(one.reasons)
     if target.json:
         print_json(content)
         return
+    replacing = {node_id for node_id, one in seen.items() if one.row.get("replacing")}
+    listed = [row | {"state": "replacing"} if row.get("node_id") in replacing else row for row in listed]
     headings = ("NODE", "STATE", ">FOR", "ADDRESS", ">RTT", ">INCARNATION", "VERSION", ">HEARD", "ID", "LABELS")
     shown = [heading for heading in headings if heading not in MEMBERS_WIDE or columns() >= MEMBERS_COLUMNS]
-    rows = [dict(zip(headings, _member_row(row), strict=True)) for row in _list(content, "members")]
+    rows = [dict(zip(headings, _member_row(row), strict=True)) for row in listed]
     print_table(shown, [[row[heading] for heading in shown] for row in rows], empty="no members", folds="LABELS")
+    for one in seen.values():
+        if one.reasons:
+            note(f"{one.title} is unhealthy: {'; '.join(one.reasons.values())}")
+
+
+async def _ask_members(rest: Rest) -> dict[str, NodeSeen]:
+    """What the members say of themselves, by id. The node that answers knows only its peers' kinds of reason."""
+    with suppress(CommandFailed):
+        return {one.row["node_id"]: one for one in (await look(rest)).nodes.values()}
+    return {}
 
 
 def _member_row(row: Mapping[str, Any]) -> tuple[Any, ...]:

@@ -204,7 +204,7 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         if node.is_up and node.row["state"] != "suspect":
             continue
-        if is_replacing(node.row, evidence.statuses.values()):
+        if node.row.get("replacing") or is_replacing(node.row, evidence.statuses.values()):
             yield Finding(
                 check="node_replacing",
                 level=WARNING,

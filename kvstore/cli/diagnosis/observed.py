@@ -234,6 +234,8 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
         return NodeSeen(row["name"], row, text, level, is_up, unrepaired=unrepaired)
 
     unrepaired = unrepaired_shards(row.get("disk"))
+    if row.get("replacing"):  # not reported before version 0.5
+        return seen("replacing", "warning", is_up=False)
     if row["state"] in ("dead", "left"):
         return seen(row["state"], "bad", is_up=False)
     if row["answers"] is False:
