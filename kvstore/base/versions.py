@@ -4,8 +4,8 @@ A replica stops on a log entry that it cannot decode, so a new command may be pr
 it. The cluster version is a meta group record that the placement driver raises once all members report that release
 (meta/cluster_version). Nodes learn it from the replies to their reports, and reject newer features until then.
 
-Invariant: a node's view of the cluster version never decreases, even across restarts. It never exceeds the record,
-           except in a new cluster, which starts at the lowest version among its initial members.
+Invariant: a node's view of the cluster version never decreases, even across restarts once it is stored. It never
+           exceeds the record, except in a new cluster, which starts at the lowest version of its initial members.
 Invariant: released rows of SINCE never change. Each new command or command field gets a new row.
 """
 
@@ -91,7 +91,8 @@ class ClusterVersion:
         persist: Callable[[str], None] | None = None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """`persist` stores each new version durably, so that a restart does not turn features off again."""
+        """`persist` stores each new version before any later log write, so that no restart finds data of a feature
+        that is turned off."""
         self._persist = persist
         self._on_change = on_change
         self._set(text)

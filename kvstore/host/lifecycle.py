@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
-from kvstore.base.versions import SINCE, Feature
 from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.merge_apply import MergeApply
@@ -107,7 +106,6 @@ class Lifecycle:
         )
         image = state.image()
         if etcd is not None:
-            environment.cluster_version.learn(SINCE[Feature.HISTORY])  # 0.2 cannot read this image
             meta = replace(decode_meta(image.meta), revision=1, settings=etcd, history=History.empty(descriptor, 0))
             image = replace(image, meta=encode_meta(meta))
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))

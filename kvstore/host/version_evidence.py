@@ -34,7 +34,7 @@ _MAINTAIN = b"\x96\x12"  # how every Maintain command starts: an array of six, a
 
 
 def learn_from_entries(version: ClusterVersion, writes: Iterable[LogWrite]) -> None:
-    """Call before submitting `writes`. Raises StorageFault."""
+    """Call before submitting `writes`, which then wait for the version."""
     if version.allows(RULES_SINCE[RULES_NEWEST]):
         return
     for write in writes:
@@ -47,7 +47,7 @@ def learn_from_entries(version: ClusterVersion, writes: Iterable[LogWrite]) -> N
 
 
 def learn_from_snapshot(version: ClusterVersion, senders: str) -> None:
-    """Adopt the sender's view of the cluster version before installing its snapshot. Raises StorageFault."""
+    """Adopt the sender's view of the cluster version before installing its snapshot, which waits for the log."""
     version.learn(min(__version__, senders, key=order))
 
 

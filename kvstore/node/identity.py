@@ -127,10 +127,15 @@ class StoredIdentity:
         }
 
     def set_cluster_version(self, version: str) -> None:
-        identity = self._log.node_identity()
-        assert identity is not None
-        if identity.cluster_version != version:
-            self._store(msgspec.structs.replace(identity, cluster_version=version))
+        """Does not wait for the disk once the node is a member: a stalled one must not stop the event loop."""
+        if self.current.cluster_version == version:
+            return
+        identity = msgspec.structs.replace(self.current, cluster_version=version)
+        if identity.cluster:
+            self._log.submit_node_identity(identity)
+            self.current = identity
+        else:  # a late write could undo the one that ends `bootstrap_or_join`
+            self._store(identity)
 
     def _store(self, identity: NodeIdentity) -> None:
         self._log.set_node_identity(identity)

@@ -25,6 +25,7 @@ import logging
 import os
 import secrets
 import shutil
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -85,6 +86,7 @@ class DataDirectory:
         self.state_path = path / STATE
         self._lock = lock
         self._version = version
+        self._raising = threading.Lock()  # the log's thread upgrades the format, and the loop may raise it as it stops
         self._in_use: set[str] = set()  # LOG, STATE
         self.marker = SuspectMarker(path)
         self.was_checked = False  # every page was read when it was opened
@@ -185,15 +187,17 @@ class DataDirectory:
     def upgrade(self, cluster: ClusterVersion) -> None:
         """Durably and permanently exclude the releases before that cluster version. Raises OSError."""
         version = max((number for feature, number in _FORMAT_FROM.items() if cluster.allows(feature)), default=0)
-        if self._version < version:
-            self._set_format(version)
+        with self._raising:
+            if self._version < version:
+                self._set_format(version)
 
     def exclude_earlier_releases(self) -> None:
         """For files with unrepaired damage, whose missing records a release without an inventory would take for absent
         keys. Call it while the stores are open, so that their inventories are up to date."""
         try:
-            if self.is_shared:
-                self._set_format(_FORMAT_FROM[Feature.INVENTORY])
+            with self._raising:
+                if self.is_shared:
+                    self._set_format(_FORMAT_FROM[Feature.INVENTORY])
         except OSError as error:
             logger.error("%s is damaged: do not downgrade this node; can't write %s: %s", self.path, FORMAT, error)
 

@@ -107,6 +107,9 @@ class LogStore(Protocol):
     def set_node_identity(self, identity: NodeIdentity) -> None:
         """Blocks until durable; only before the node serves."""
 
+    def submit_node_identity(self, identity: NodeIdentity) -> None:
+        """Does not block. Whatever is submitted later is stored only once the identity is durable."""
+
     def groups(self) -> Mapping[int, ReplicaIdentity]:
         """Every group with anything stored, tombstones too."""
 

@@ -14,7 +14,9 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest
 from kvstore.client import Client
 from kvstore.node import Node
+from kvstore.storage.directory import DataDirectory
 from kvstore.testing.local_cluster import TEST_MAP_BYTES, FreePort
+from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 from tests.node.test_http import running, url
 
@@ -203,3 +205,27 @@ async def test_a_node_serves_while_its_policy_waits_for_the_disk(monkeypatch):
             disk.set()
         await cache.save()
         assert saved[-1].credentials.keys() == {"a", "b"}
+
+
+async def test_a_node_serves_while_its_cluster_version_waits_for_the_disk(monkeypatch):
+    """It must store nothing meanwhile: the directory's format is not raised yet."""
+    async with running(nodes=1) as (cluster, http), cluster.client() as kv:
+        environment, disk, threads = cluster.nodes["n1"].host.environment, threading.Event(), []
+        await kv.put("k", "old")
+        monkeypatch.setattr(
+            DataDirectory, "upgrade", lambda *_: (threads.append(threading.current_thread()), disk.wait(3))
+        )
+        monkeypatch.setattr("kvstore.base.versions.__version__", "9.0.0")
+        try:
+            assert environment.cluster_version.learn("9.0.0")
+            await until(lambda: threads)
+            assert threads != [threading.current_thread()]
+            stored = asyncio.Event()
+            environment.log_store.submit([], stored.set)
+            async with http.get(url(cluster, "n1", "/v1/kv/default/k")) as response:
+                assert (await response.read(), stored.is_set()) == (b"old", False)
+        finally:
+            disk.set()
+        await stored.wait()
+        assert environment.log_store.node_identity().cluster_version == "9.0.0"
+        await kv.put("k", "new")

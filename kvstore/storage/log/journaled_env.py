@@ -68,7 +68,16 @@ class _Store:
     journal_bytes: int
 
 
-_StoreJob = _Store | DefragJob
+@dataclass(frozen=True, slots=True)
+class _Put:
+    """A job that runs `before`, and then writes one record directly to LMDB."""
+
+    key: bytes
+    value: bytes
+    before: Callable[[], None]
+
+
+_StoreJob = _Store | _Put | DefragJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +153,8 @@ class JournaledEnv:
         self._queued_bytes = 0
         self._pending: deque[_Submission] = deque()  # submitted to the journal thread
         self._pending_bytes = 0
-        self._held: deque[tuple[_Submission, Done]] = deque()  # waiting for the backlog to shrink
+        self._held: deque[tuple[_Submission, Done]] = deque()  # waiting for the backlog to shrink, or for a put
+        self._puts = 0  # queued or running
         self._unstored: list[_Submission] = []  # durable, but not yet queued for LMDB
         self._unstored_bytes = 0  # journal bytes not yet in LMDB, including queued ones
         self._storing = False
@@ -184,6 +194,16 @@ class JournaledEnv:
         """
         for _ in range(2):
             self._put_now(key, value)
+
+    def put_first(self, key: bytes, value: bytes, before: Callable[[], None]) -> None:
+        """Like `put_now`, but on the LMDB thread, after `before`. Later submissions wait until it is durable."""
+        assert not self._closed, "work was submitted to a closed store"
+        self._puts += 1
+        self._storer.submit(_Put(key, value, before), self._put_done)
+
+    def _put_done(self) -> None:
+        self._puts -= 1
+        self._submit_held()
 
     def _put_now(self, key: bytes, value: bytes) -> None:
         self._pacer.suspend()  # the LMDB thread may hold the write lock while waiting for the loop
@@ -286,11 +306,11 @@ class JournaledEnv:
             self._on_fatal(error)
 
     def _submit(self, submission: _Submission, done: Done) -> None:
-        """Queue for the journal, or hold this and later submissions while the backlog is too large."""
+        """Queue for the journal, or hold this and later submissions behind a large backlog or a put."""
         assert not self._closed, "work was submitted to a closed store"
         if self._failed:
             return
-        if self._held or self._pending_bytes + self._unstored_bytes > self.backlog_bytes_max:
+        if self._held or self._puts or self._pending_bytes + self._unstored_bytes > self.backlog_bytes_max:
             self._held.append((submission, done))
             return
         self._pending.append(submission)
@@ -326,10 +346,13 @@ class JournaledEnv:
         self._unstored_bytes -= store.journal_bytes
         self._journal.release(store.record)
         self._on_stored([write for submission in store.submissions for write in submission.writes])
+        self._submit_held()
+        self._store_if_due()
+
+    def _submit_held(self) -> None:
         held, self._held = self._held, deque()
         for submission, done in held:
             self._submit(submission, done)
-        self._store_if_due()
 
     def _store_if_due(self) -> None:
         if self._unstored_bytes >= self._store_bytes or (self._defrags and self._unstored):
@@ -362,11 +385,15 @@ class JournaledEnv:
             submission.record = self._journal.number
 
     def _store(self, batch: Sequence[_StoreJob]) -> None:
-        """On the LMDB thread: write journaled submissions, then run defragmentations."""
+        """On the LMDB thread: write journaled submissions, then run puts and defragmentations."""
         if stores := [job for job in batch if isinstance(job, _Store)]:
             self._transact(partial(self._write_stores, stores))
         for job in batch:
-            if isinstance(job, DefragJob):
+            if isinstance(job, _Put):
+                job.before()
+                for _ in range(2):  # see `put_now`
+                    self._transact(partial(_write_put, job))
+            elif isinstance(job, DefragJob):
                 while self._idle():  # delete compacted entries instead of copying them
                     pass
                 job.run(self.env, partial(self._storer.on_loop, partial(self._switch, job)))
@@ -456,3 +483,7 @@ class WriterThreads:
 
 def _no_checkpoint() -> None:
     """A no-op checkpoint: startup needs no pacing."""
+
+
+def _write_put(put: _Put, txn: InventoryWriter, _sweeps: dict[int, Sweep]) -> None:
+    txn.put(put.key, put.value)

@@ -126,7 +126,15 @@ class EnvLogStore(ABC):
             raise DirectoryLost(f"{self._where}: the node's identity is damaged", file=_FILE) from error
 
     def set_node_identity(self, identity: NodeIdentity) -> None:
+        self._raise_format(identity)
         self.journaled.put_now(_NODE_KEY, records.encode_struct(_NODE_KEY, identity))
+
+    def submit_node_identity(self, identity: NodeIdentity) -> None:
+        record = records.encode_struct(_NODE_KEY, identity)
+        self.journaled.put_first(_NODE_KEY, record, partial(self._raise_format, identity))
+
+    def _raise_format(self, identity: NodeIdentity) -> None:  # noqa: B027 - only a directory has a format
+        """Runs before the identity is stored, since a cluster version enables new kinds of data."""
 
     def groups(self) -> Mapping[int, ReplicaIdentity]:
         return MappingProxyType(self._identities)
@@ -346,14 +354,13 @@ class LmdbLogStore(EnvLogStore):
         store._directory = directory
         return store
 
-    def set_node_identity(self, identity: NodeIdentity) -> None:
-        """Raises StorageFault. The format rises first, since a cluster version enables new kinds of data."""
+    def _raise_format(self, identity: NodeIdentity) -> None:
+        """Raises StorageFault."""
         if self._directory is not None:
             try:
                 self._directory.upgrade(ClusterVersion(identity.cluster_version))
             except OSError as error:
                 raise write_failure(self._directory.path, error) from error
-        super().set_node_identity(identity)
 
     def close(self) -> None:
         super().close()
