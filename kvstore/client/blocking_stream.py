@@ -10,6 +10,7 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from time import monotonic
 
 from kvstore import __version__
@@ -25,6 +26,7 @@ from kvstore.wire.stream import Hello, Ping, Pong, Reply, Request, Welcome, deco
 
 READ_BYTES = 64 * KIB
 HEADERS_BYTES_MAX = 16 * KIB
+LOOK_SECONDS = 0.02  # how soon a silent wait notices that the event loop has given the node up
 RECEIPT_SECONDS = 5.0  # between pongs during a long reply; well below the node's heartbeat interval
 
 
@@ -36,6 +38,8 @@ class BlockingStream:
     def __init__(self, connected: socket.socket) -> None:
         self.closed = False
         self.silence_max: Callable[[], float] = lambda: SILENCE_SECONDS
+        self.on_wait: Callable[[bool], None] = lambda is_waiting: None  # a silence of PING_SECONDS begins or ends
+        self.is_given_up: Callable[[], bool] = lambda: False  # asked during such a silence
         self._socket = connected
         self._buffer = bytearray()
         connected.settimeout(PING_SECONDS)
@@ -93,24 +97,32 @@ class BlockingStream:
                 self._socket.sendall(framed(PONG))
 
     def _receive(self, deadline: float) -> bytes:
-        silence = 0.0  # counts waits, not elapsed time, which would include a pause of this process
-        while True:
-            seconds = self._limit_wait(deadline)
-            try:
-                if data := self._socket.recv(READ_BYTES):
-                    return data
-                raise ConnectionLost("the node closed the connection")
-            except TimeoutError as error:
-                if not _timed_out(error):
-                    raise
-            silence += seconds
-            if silence >= self.silence_max():
-                raise Unresponsive(f"no response for {silence:.1f} s")
-            self._limit_wait(deadline)
-            self._socket.sendall(framed(MESSAGE, encode([Ping(0)])))
+        silence = pinged_at = 0.0  # count waits, not elapsed time, which would include a pause of this process
+        try:
+            while True:
+                seconds = self._limit_wait(deadline, LOOK_SECONDS if silence else inf)
+                try:
+                    if data := self._socket.recv(READ_BYTES):
+                        return data
+                    raise ConnectionLost("the node closed the connection")
+                except TimeoutError as error:
+                    if not _timed_out(error):
+                        raise
+                if not silence:
+                    self.on_wait(True)
+                silence += seconds
+                if silence >= self.silence_max() or self.is_given_up():
+                    raise Unresponsive(f"no response for {silence:.1f} s")
+                if silence - pinged_at >= PING_SECONDS * 0.9:
+                    pinged_at = silence
+                    self._limit_wait(deadline)
+                    self._socket.sendall(framed(MESSAGE, encode([Ping(0)])))
+        finally:
+            if silence:
+                self.on_wait(False)
 
-    def _limit_wait(self, deadline: float) -> float:
-        seconds = min(deadline - monotonic(), PING_SECONDS)
+    def _limit_wait(self, deadline: float, seconds_max: float = inf) -> float:
+        seconds = min(deadline - monotonic(), PING_SECONDS, seconds_max)
         if seconds <= 0:
             raise ConnectionLost("no answer within the deadline")
         if seconds != self._socket.gettimeout():  # setting it is a system call

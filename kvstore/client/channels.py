@@ -1,7 +1,8 @@
 """The blocking streams of a `SyncClient`: at most one per node, opened under steady use and closed when idle.
 
 Invariant: a channel is used only while the event loop's connection that preceded it stays open. The loop notices a node
-           that went away between calls, so a write is not made uncertain by sending it there.
+           that went away between calls, so a write is not made uncertain by sending it there. That connection also
+           judges a node that falls silent during a call.
 Invariant: only the holder of `lock` uses or closes a registered stream. Nobody waits for the lock.
 """
 
@@ -23,23 +24,23 @@ REDIAL_SECONDS = 10.0
 
 
 class Channel:
-    def __init__(self, link: Link, credentials: Credentials) -> None:
+    def __init__(self, link: Link, credentials: Credentials, runtime: Runtime) -> None:
         """Connect to the link's address. Raises ConnectionLost."""
         self.link = link
-        self._link_welcome = known = link.welcome
+        known = link.welcome
         assert known is not None
         self.stream, self.welcome = dial(link.address, credentials)
         if (self.welcome.cluster, self.welcome.node) != (known.cluster, known.node):  # behind a load balancer
             self.stream.close()
             raise ConnectionLost("the address led to another node")
         self.stream.silence_max = link.silence_max
+        self.stream.on_wait = lambda begins: runtime.post(link.begin_wait_aside if begins else link.end_wait_aside)
+        self.stream.is_given_up = lambda: link.welcome is not known or not link.is_open
         self.used_at = monotonic()
         self.clock_offset_ms = self.welcome.stamp - self.used_at * 1000
 
     def usable(self, now: float) -> bool:
-        link = self.link
-        current = link.welcome is self._link_welcome and link.is_open
-        return current and not self.stream.closed and now - self.used_at < IDLE_SECONDS
+        return not (self.stream.is_given_up() or self.stream.closed) and now - self.used_at < IDLE_SECONDS
 
 
 class Channels:
@@ -88,7 +89,7 @@ class Channels:
 
     def _dial(self, node: str, link: Link) -> None:
         try:
-            channel = self._open[node] = Channel(link, self._credentials)
+            channel = self._open[node] = Channel(link, self._credentials, self._runtime)
         except ConnectionLost:
             return  # calls stay on the event loop, which reports connection errors
         self._misses.pop(node, None)

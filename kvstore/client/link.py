@@ -220,6 +220,7 @@ class Link:
         self._opened: list[asyncio.Future[None]] = []  # of wait_open
         self._heard = 0.0  # loop time of the last message, or of the first frame after an idle period
         self._pinged = False  # since then
+        self._waits_aside = False  # see `begin_wait_aside`
         self._pong_check: asyncio.TimerHandle | None = None
         self._connect_seconds = 0.0
         self._check: asyncio.TimerHandle | None = None
@@ -237,8 +238,8 @@ class Link:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether frames are in flight and a ping is unanswered. That ends after `silence_max` at the latest."""
-        return self._pinged and bool(self.flights)
+        """Whether a call is waiting and a ping is unanswered. That ends after `silence_max` at the latest."""
+        return self._pinged and bool(self.flights or self._waits_aside)
 
     @property
     def forwards(self) -> bool:
@@ -649,6 +650,20 @@ class Link:
             self._pinged = False
             self._arm_check(self._heard)
 
+    def begin_wait_aside(self) -> None:
+        """A call on a blocking stream to this node has had no answer for PING_SECONDS. Judge the node's silence as if
+        the call were in flight here; it gives up when this link does."""
+        if self.is_open:
+            self._check_at = self._loop.time()
+            if self._check is None:
+                self._heard = self._check_at - PING_SECONDS
+            self._stop_check()
+            self._waits_aside, self._pinged = True, False
+            self._check_silence()
+
+    def end_wait_aside(self) -> None:
+        self._waits_aside = False
+
     def _arm_check(self, now: float) -> None:
         self._check_at = now + PING_SECONDS
         self._check = self._loop.call_at(self._check_at, self._check_silence)
@@ -657,7 +672,7 @@ class Link:
         now = self._loop.time()
         late = now - self._check_at
         self._check = None
-        if not self.flights and not self._asks and not self._subscribers:
+        if not (self.flights or self._asks or self._subscribers or self._waits_aside):
             return
         if (moved_at := progress_at(self._connection)) > self._heard:
             self._heard, self._pinged = moved_at, False
@@ -667,7 +682,7 @@ class Link:
             self.drop(f"no response for {silence:.1f} s")
             return
         if silence >= PING_SECONDS * 0.9:
-            if not self._pinged and self.flights:
+            if not self._pinged and (self.flights or self._waits_aside):
                 self._pong_check = self._loop.call_later(PONG_SECONDS + self._connect_seconds, self._check_pong)
             self._pinged = True
             self._post(encode(Ping(self._next_id())))

@@ -9,7 +9,7 @@ import random
 import msgspec
 import pytest
 
-from jepsen.sim import swarm
+from jepsen.sim import swarm, sync_client
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import VirtualLoop
 from kvstore.base.errors import Conflict, NotFound, Unavailable
@@ -244,6 +244,27 @@ async def test_a_client_resumes_within_the_election_timeout_after_a_steady_leade
         began = loop.time()
         assert await kv.incr("count") == 2
         assert loop.time() - began < 0.9
+
+
+@simulated_nodes()
+async def test_a_blocking_client_resumes_as_soon(nodes):
+    loop, network = asyncio.get_running_loop(), nodes.cluster.network
+    with sync_client.blocking_clients(network) as threads:
+
+        def run(function, *arguments):
+            return threads.submit(functools.partial(function, *arguments))
+
+        kv = await run(sync_client.connect, network, nodes.cluster.addresses, 30)
+        for _ in range(20):
+            await run(kv.incr, "count")
+        assert nodes.leader() in kv._open().submitter.channels._open
+        nodes.cluster.pause(nodes.leader())
+        began = loop.time()
+        count = await run(kv.incr, "count")
+        seconds = loop.time() - began
+        await run(kv.close)
+    assert count == 21
+    assert seconds < 0.9
 
 
 def terms(nodes):
