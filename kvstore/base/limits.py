@@ -130,6 +130,13 @@ class Limits:
 
 
 @lru_cache(maxsize=8)
+def disk_free_bytes_min(
+    total_bytes: int, at_least: int = DISK_FREE_BYTES_MIN, fraction: float = DISK_FREE_FRACTION_MIN
+) -> int:
+    """With less free space, a disk of this size counts as full."""
+    return max(at_least, int(total_bytes * fraction))
+
+
 def _with_etcd_values(limits: Limits) -> Limits:
     return replace(limits, value_bytes_max=max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX))
 

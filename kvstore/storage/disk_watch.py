@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES
+from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES, disk_free_bytes_min
 from kvstore.storage.syscalls import allocate
 from kvstore.system.private_files import FILE_MODE
 
@@ -43,7 +43,7 @@ def disk_space(path: Path) -> tuple[int, int]:
 
 def free_bytes_wanted(path: Path) -> int:
     """What temporary files must leave free, so that they never make the node refuse writes."""
-    bound = max(DISK_FREE_BYTES_MIN, int(disk_space(path)[1] * DISK_FREE_FRACTION_MIN))
+    bound = disk_free_bytes_min(disk_space(path)[1])
     return bound + int(bound * _MARGIN_FRACTION)
 
 
@@ -73,7 +73,7 @@ class DiskWatch:
     def poll(self, reusable_bytes: int = 0) -> bool:
         """Return whether to refuse writes. Raises OSError if the directory is missing."""
         self.free_bytes, total = self._space(self._path)
-        bound = max(self._free_bytes_min, int(total * self._free_fraction_min))
+        bound = disk_free_bytes_min(total, self._free_bytes_min, self._free_fraction_min)
         margin = int(bound * _MARGIN_FRACTION)
         available = self.free_bytes + min(reusable_bytes, bound // 2)
         self.room_bytes = max(0, self.free_bytes - bound)

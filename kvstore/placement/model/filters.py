@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from kvstore.base.health import STALLS
-from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN
+from kvstore.base.limits import disk_free_bytes_min
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.shares import Crowding
 from kvstore.placement.model.view import View
@@ -59,19 +59,14 @@ def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 def is_filling_up(view: View, node: NodeView) -> bool:
     """Whether replicas should leave the node: halfway from where it receives no more to where it refuses writes."""
-    limit = (_used_bytes_max(view, node) + node.capacity_bytes - _free_bytes_min(node)) / 2
+    limit = (_used_bytes_max(view, node) + node.capacity_bytes - disk_free_bytes_min(node.capacity_bytes)) / 2
     return node.disk_full or (node.capacity_bytes > 0 and node.used_bytes - node.reusable_bytes > limit)
 
 
 def _used_bytes_max(view: View, node: NodeView) -> float:
     """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
     capacity = node.capacity_bytes
-    return min(view.thresholds.disk_used_max * capacity, capacity - 1.25 * _free_bytes_min(node))
-
-
-def _free_bytes_min(node: NodeView) -> float:
-    """As in storage/disk_watch."""
-    return max(DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN * node.capacity_bytes)
+    return min(view.thresholds.disk_used_max * capacity, capacity - 1.25 * disk_free_bytes_min(capacity))
 
 
 def stalled(view: View, shard: ShardView, node: NodeView) -> str | None:
