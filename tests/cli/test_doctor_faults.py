@@ -102,7 +102,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
 
 def test_how_far_followers_are_is_known(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a bound below nought whoever is up is behind."""
-    monkeypatch.setattr("kvstore.cli.diagnosis.doctor.LAG_ENTRIES", -1)
+    monkeypatch.setattr("kvstore.cli.diagnosis.doctor_replicas.LAG_ENTRIES", -1)
     assert found(Kvctl(endpoints_of(own)))["lagging"].startswith(("n1 lags by ", "n2 lags by ", "n3 lags by "))
 
 

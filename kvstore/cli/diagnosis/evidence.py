@@ -112,6 +112,10 @@ class Evidence:
         return disk or self.observed.nodes[name].row.get("disk")
 
 
+def shards_named(shards: Sequence[ShardSeen]) -> str:
+    return shards_text([shard.id for shard in shards])
+
+
 def shards_text(shards: Sequence[int]) -> str:
     if len(shards) == 1:
         return f"shard {shards[0]}"

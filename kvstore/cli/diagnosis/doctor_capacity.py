@@ -1,0 +1,119 @@
+"""Doctor's checks of capacity: disk space, latency, overload and key groups that cannot be split."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.api.dashboard.keyspace_load import demand, is_shedding
+from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.cli.diagnosis.evidence import (
+    BAD,
+    WARNING,
+    Evidence,
+    Finding,
+    shards_named,
+)
+from kvstore.cli.records import typed
+from kvstore.cli.render import bytes_text
+from kvstore.cli.shard_routes import field_bytes
+from kvstore.recovery.findings import listing
+
+
+def disk_space(evidence: Evidence) -> Iterator[Finding]:
+    for node in evidence.observed.nodes.values():
+        row = node.row
+        used = row["used_bytes"] / row["capacity_bytes"] if row["capacity_bytes"] else 0.0
+        if not row["disk_full"] and used <= WARN.disk_used:
+            continue
+        free = bytes_text(row["capacity_bytes"] - row["used_bytes"])
+        yield Finding(
+            check="disk",
+            level=BAD if row["disk_full"] else WARNING,
+            what=f"the disk of {node.title} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
+            why=f"{free} of {bytes_text(row['capacity_bytes'])} free; the node rejects writes below 5% (or 1 GiB)",
+            next=[
+                f"delete keys, then: kvctl defrag {node.name}",
+                "free space on that disk, or add a node: kvstore serve --join ...",
+                f"kvctl node drain {node.name} --wait",
+            ],
+        )
+
+
+def slow_nodes(evidence: Evidence) -> Iterator[Finding]:
+    for node in evidence.observed.nodes.values():
+        stall, fsync = node.row["stall_p99_ms"] or 0.0, node.row["fsync_p99_ms"] or 0.0
+        if stall > WARN.stall_ms:
+            yield Finding(
+                check="stall",
+                level=WARNING,
+                what=f"the event loop of {node.name} stalls for {stall:,.0f} ms",
+                why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
+                next=[f"on {node.name}: top -H; vmstat 1"],
+            )
+        if fsync > WARN.fsync_ms and not node.row.get("disk_slow"):
+            yield Finding(
+                check="fsync",
+                level=WARNING,
+                what=f"the disk of {node.name} takes {fsync:,.0f} ms to sync the log (p99)",
+                why="every write waits for an fsync on a majority of replicas",
+                next=[f"on {node.name}: iostat -x 1"],
+            )
+
+
+def overload(evidence: Evidence) -> Iterator[Finding]:
+    """The keyspace whose work is refused need not be the cause, and none is where the cluster cannot do the work."""
+    rows = evidence.observed.keyspaces
+    obstacles = {row["name"]: _obstacle(evidence, row["name"]) for row in rows if is_shedding(row)}
+    for obstacle in sorted(set(obstacles.values()) - {""}):
+        names = [name for name in obstacles if obstacles[name] == obstacle]
+        yield Finding(
+            check="overloaded",
+            level=WARNING,
+            what=f"work is being shed while {obstacle}",
+            why=f"callers in keyspace {listing(names)} must wait and retry; a rate limit would not help",
+            next=["kvctl top  # the nodes' states", "on the shards' leaders: iostat -x 1; dmesg | tail"],
+        )
+    if shedding := [row for row in rows if obstacles.get(row["name"]) == ""]:
+        name, share = rows[0]["name"], demand(rows[0]) / sum(map(demand, rows))
+        refused = ", ".join(f"{row['shed_per_second']:,.0f} in {row['name']}" for row in shedding)
+        yield Finding(
+            check="overloaded",
+            level=WARNING,
+            what=f"work is being shed; the heaviest keyspace is {name}, with {share:.0%} of the demand",
+            why=f"callers must wait and retry; cost refused per second: {refused}",
+            next=[
+                "kvctl top  # cost and shed work by keyspace",
+                f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
+            ],
+        )
+
+
+def _obstacle(evidence: Evidence, keyspace: str) -> str:
+    """What keeps the keyspace's shards from working, whatever their load. Empty if nothing does."""
+    observed = evidence.observed
+    shards = [shard for shard in observed.shards if shard.keyspace == keyspace]
+    holders = {name for shard in shards for name in shard.voters}
+    if stalled := [name for name, node in observed.nodes.items() if name in holders and node.row.get("disk_slow")]:
+        return f"the disk of {', '.join(stalled)} is stalled"
+    if unavailable := [shard for shard in shards if shard.leader is None]:
+        return f"there is no leader of {shards_named(unavailable)}"
+    if not any(row.get("cost_per_second") for row in observed.keyspaces):
+        return "none is being served"
+    return ""
+
+
+def key_groups(evidence: Evidence) -> Iterator[Finding]:
+    for shard in evidence.led.values():
+        group = shard.get("large_group")
+        if group is None:
+            continue
+        yield Finding(
+            check="large_group",
+            level=WARNING,
+            what=f"shard {shard['id']} holds the key group {group['name']}, {bytes_text(group['bytes'])}",
+            why="a key group cannot be split, so one leader handles all of its load",
+            next=[
+                f"kvctl scan --prefix '{typed(field_bytes(group, 'name'))}' --limit 5",
+                "put new keys in a new group, such as {order-18}/ after {order-17}/, and delete old keys",
+            ],
+        )
