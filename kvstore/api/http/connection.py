@@ -28,6 +28,7 @@ from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
+from kvstore.api.http.request_turns import RequestTurns
 from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code, ShareExceeded
@@ -45,6 +46,7 @@ REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, an
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
 _RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
+_KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/[a-z]{1,20}/([^/? ]{1,200})")
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 
 
@@ -76,6 +78,7 @@ class ServerState:
     stall_seconds: float
     linger_seconds: float
     tls: NodeTls | None = None
+    turns: RequestTurns = field(default_factory=RequestTurns)
     connections: dict[Connection, None] = field(default_factory=dict)  # ordered, to keep simulations repeatable
 
 
@@ -135,6 +138,12 @@ def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size
         unsent.resize(unsent.amount + 2 * size)  # the transport may copy it
 
 
+def _queue_for(data: bytes) -> tuple[bytes, bool]:
+    """Each keyspace has a queue, and another for its renewals. Monitoring and administration share one."""
+    named = _KEYSPACE.match(data)
+    return named[1] if named else b"", _RENEWAL.match(data) is not None
+
+
 class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
@@ -173,6 +182,7 @@ class Connection(asyncio.Protocol):
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
         self._pace_timer: asyncio.TimerHandle | None = None  # set while input is held back after OVERLOADED
         self._renewed_while_paced = False
+        self._awaits_turn = False  # for the request that begins in `_held`
 
     @property
     def slot(self) -> SlotHolder:
@@ -223,6 +233,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Return whether the connection stays open. asyncio cannot keep a TLS connection half open."""
+        self._on_turn()  # the result depends on the requests that were received
         self._half_closed = True
         return self._answered < self._scanner.complete and not (
             self._encrypted or self._closes_on_eof or self._last_response_sent
@@ -241,7 +252,23 @@ class Connection(asyncio.Protocol):
         if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
-            return
+        elif self._scanner.begun > self._answered or self.state.turns.admit():  # only a request's start waits
+            self._dispatch(data)
+        else:
+            self._held, self._awaits_turn = data, True
+            self.state.turns.wait(_queue_for(data), self._on_turn)
+
+    def _on_turn(self) -> None:
+        if self._awaits_turn and self._held and not self.transport.is_closing():
+            data, self._held, self._awaits_turn = self._held, b"", False
+            self.transport.resume_reading()
+            try:
+                self._dispatch(data)
+            except Exception:  # as the transport would, so that other connections keep their turns
+                logger.exception("a request from %s failed", self.transport.get_extra_info("peername"))
+                self.transport.abort()
+
+    def _dispatch(self, data: bytes) -> None:
         request = self._scanner.feed(data)
         fast_path = self.state.fast_path
         if (
@@ -295,7 +322,7 @@ class Connection(asyncio.Protocol):
         self._release_held()
 
     def _release_held(self) -> None:
-        if self._held and not self.transport.is_closing():
+        if self._held and not (self._awaits_turn or self.transport.is_closing()):
             data, self._held = self._held, b""
             self.transport.resume_reading()  # first, so that a pause caused by `data` stays in force
             self.data_received(data)
@@ -314,6 +341,8 @@ class Connection(asyncio.Protocol):
             self._idle_timer = self._loop.call_later(self.state.stall_seconds, self.slot.abort)
         elif self._in_handler or self._in_fast_path:
             self._check_idle_in(self.state.keepalive_seconds)
+        elif self._awaits_turn:
+            self._check_idle_in(self.state.header_seconds)
         elif self._answered == 0:
             self._disconnect("timed out waiting for request headers")
         elif (left := self._answered_at + self.state.keepalive_seconds - self._loop.time()) > 0.001:

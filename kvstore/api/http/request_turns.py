@@ -1,0 +1,49 @@
+"""Bounds the HTTP requests that a node begins in one event loop iteration.
+
+Replicating a write takes several iterations. If each of them served every busy connection, many connections would delay
+heartbeats and renewals until leaders and leases were lost. Requests are counted rather than timed, because most of
+their work happens later, in a task.
+
+Invariant: an iteration begins at most twice REQUESTS_PER_TURN requests.
+Invariant: queues take turns, so the number of one keyspace's connections does not delay those of another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Hashable
+
+REQUESTS_PER_TURN = 64  # 5 to 15 ms
+
+
+class RequestTurns:
+    __slots__ = ("_left", "_waiting")
+
+    def __init__(self) -> None:
+        self._left = REQUESTS_PER_TURN  # 0 while a turn is scheduled, as one is whenever requests wait
+        self._waiting: dict[Hashable, deque[Callable[[], None]]] = {}  # in turn order; no queue is empty
+
+    def admit(self) -> bool:
+        """Whether a request may begin now. Otherwise call `wait`."""
+        if not self._left:
+            return False
+        self._left -= 1
+        if not self._left:
+            asyncio.get_running_loop().call_soon(self._turn)
+        return True
+
+    def wait(self, queue: Hashable, begin: Callable[[], None]) -> None:
+        """Call `begin` once, in a later iteration. It must not raise."""
+        assert not self._left
+        self._waiting.setdefault(queue, deque()).append(begin)
+
+    def _turn(self) -> None:
+        self._left = REQUESTS_PER_TURN
+        while self._waiting and self.admit():
+            name = next(iter(self._waiting))
+            queue = self._waiting.pop(name)
+            begin = queue.popleft()
+            if queue:
+                self._waiting[name] = queue
+            begin()
