@@ -62,7 +62,6 @@ LOCK_WAIT_MIXED_MS = 50  # the same if other operations of the frame already hav
 OUTCOMES_AHEAD_MAX = 10_000  # per shard: outcomes of two-phase commits that clock skew has dated in its future
 OUTCOME_AHEAD_MS = 1_000  # within less skew than this, a shard cannot apply that many
 LOCK_WAITERS_MAX = 1_024  # frames per replica
-LOCK_WAITERS_BYTES_MAX = 32 * MIB
 PENDING_READS_MAX = 100_000  # reads waiting for a read index, per replica
 MEMTABLE_COMMANDS_MAX = 800_000
 # A small memory budget lowers the next five, LOG_CACHE_BYTES and JOURNAL_BYTES_MAX; see memory.py.

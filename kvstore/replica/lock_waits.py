@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_BYTES_MAX, LOCK_WAITERS_MAX
+from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, SMALL_BYTES
+from kvstore.base.pool import Hold
 from kvstore.operations import Failure, Mutation, ReadOperation, encode
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.two_phase import Attempt, Prepare
@@ -56,14 +57,14 @@ class _Waiter:
 
 
 class LockWaits:
-    __slots__ = ("_bytes", "_deleters", "_environment", "_proposals", "_releases", "waiters")
+    __slots__ = ("_deleters", "_environment", "_held", "_proposals", "_releases", "waiters")
 
     def __init__(self, proposals: Proposals, environment: Environment) -> None:
         self._proposals = proposals
         self._environment = environment
         self.waiters: list[_Waiter] = []
         self._deleters: deque[tuple[WriteRequest, Write, list[int]]] = deque()  # with the operations' seqs
-        self._bytes = 0
+        self._held = Hold(environment.memory.requests, 0)  # the waiting writes
         self._releases = -1  # `Locks.releases` at the last wake
 
     def answer(self, request: ReadRequest | WriteRequest, answer: Results) -> None:
@@ -135,7 +136,8 @@ class LockWaits:
             self._keep(waiter, may_wait=False)
 
     def _take(self) -> list[_Waiter]:
-        waiters, self.waiters, self._bytes = self.waiters, [], 0
+        waiters, self.waiters = self.waiters, []
+        self._held.release()
         return [one for one in waiters if one.request.reply is not None]
 
     def _hold(self, waiter: _Waiter) -> None:
@@ -161,10 +163,13 @@ class LockWaits:
         self._keep(waiter)
 
     def _keep(self, waiter: _Waiter, *, may_wait: bool = True) -> None:
-        has_room = len(self.waiters) < LOCK_WAITERS_MAX and self._bytes + waiter.size <= LOCK_WAITERS_BYTES_MAX
+        held, size = self._held, waiter.size
+        held.move(self._proposals.backlog.keyspace)
+        fits = size <= SMALL_BYTES or held.pool.allows(held.keyspace, size)
+        has_room = fits and len(self.waiters) < LOCK_WAITERS_MAX
         if may_wait and has_room and self._environment.clock.boot_ms() < waiter.until_ms:
             self.waiters.append(waiter)
-            self._bytes += waiter.size
+            held.resize(held.amount + size)
         else:
             self._environment.metrics.lock_refusals += len(waiter.blocked)
             waiter.request.answer(waiter.answer)

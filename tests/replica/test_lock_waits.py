@@ -162,3 +162,20 @@ async def test_outcomes_dated_ahead_cannot_raise_the_floor_above_fresh_writes(mo
             await send(leader, Resolve(0, b"", b"", ahead, "then"))
         assert sessions.floor < leader.replica.stamp_now()
         assert isinstance((await lock(leader, 99)).results[0], Prepared)
+
+
+@simulated
+async def test_large_waiting_writes_take_from_the_pool() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        pool = leader.host.environment.memory.requests
+        pool.total = 1_000_000
+        await lock(leader, 5)
+        large = [send(leader, Put(0, b"k", bytes(100_000))) for _ in range(8)]
+        small = leader.put(b"k", b"")
+        await asyncio.sleep(0.3)
+        assert 500_000 < pool.used < 510_000
+        assert [one.result().results for one in large if one.done()] == [[LOCKED]] * 3
+        await commit(leader, 5)
+        assert [LOCKED in (await one).results for one in (*large[:5], small)] == [False] * 6
+        assert pool.used == 0
