@@ -6,8 +6,8 @@ import random
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.limits import GIB, REQUEST_BYTES_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.base.memory import BASE_BYTES, BUDGET_BYTES_MIN, Memory
+from kvstore.base.limits import CONNECTIONS_MAX, GIB, REQUEST_BYTES_MAX, STREAM_REPLY_BYTES_MAX
+from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
 from kvstore.base.pool import BEGUN, BULK, RENEWAL, SMALL, Hold, Pool
 from kvstore.service.handlers import CALL_BYTES, COPIES
 
@@ -76,7 +76,5 @@ def test_the_smallest_budget_has_room_for_the_largest_request_and_reply():
 @pytest.mark.parametrize("budget", [BUDGET_BYTES_MIN, GIB, 64 * GIB])
 def test_the_sizes_add_up_to_no_more_than_the_budget(budget):
     memory = Memory(budget)
-    pools = sum(pool.total for pool in memory.pools.values()) + 2 * memory.writes.total
-    caches = memory.record_cache_bytes + memory.overlay_cache_bytes + memory.recent_changes_bytes
-    log = memory.log_cache_bytes + memory.journal_bytes_max
-    assert BASE_BYTES + pools + caches + memory.timer_bytes + log + 2 * memory.table_bytes_max <= budget
+    assert memory.spare_bytes >= 0
+    assert 400 <= memory.connections_max(tls=True) <= memory.connections_max(tls=False) <= CONNECTIONS_MAX

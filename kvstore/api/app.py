@@ -41,7 +41,7 @@ from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.routes import ROUTES, VALUE, Endpoints, Route
 from kvstore.api.stream.socket import STREAMS, StreamEndpoint
-from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
+from kvstore.base.limits import CONNECTIONS_MAX, ETCD_VALUE_BYTES_MAX, Limits
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
@@ -65,6 +65,7 @@ def build_app(
     fatal: Fatal,
     extra_routes: Iterable[web.AbstractRouteDef] = (),
     memory: Memory | None = None,
+    connections_max: int = CONNECTIONS_MAX,
     bodies: BodyReader | None = None,
     dialer: PeerDialer = PLAINTEXT,
     dashboard_writes: bool = False,
@@ -102,7 +103,7 @@ def build_app(
         txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
-        watch=WatchEndpoint(service, limits=limits, bodies=bodies),
+        watch=WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max),
         workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
@@ -120,10 +121,14 @@ def build_app(
         openapi=partial(_serve_description, limits),
     )
     app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
-    for route in ROUTES.values():
-        _add_route(app.router, route, route.handler(endpoints), limits)
+    _add_routes(app.router, endpoints, limits)
     app.add_routes(extra_routes)
     return app
+
+
+def _add_routes(router: web.UrlDispatcher, endpoints: Endpoints, limits: Limits) -> None:
+    for route in ROUTES.values():
+        _add_route(router, route, route.handler(endpoints), limits)
 
 
 def _add_route(router: web.UrlDispatcher, route: Route, handler: Handler, limits: Limits) -> None:

@@ -15,11 +15,17 @@ from collections.abc import Callable
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.pool import Pool
+from kvstore.base.stalled_readers import StalledReaders
 
 BUDGET_BYTES_MIN = 256 * MIB
 BUDGET_BYTES_DEFAULT = 4 * GIB  # for an embedded node, and the most that `kvstore serve` chooses by itself
-BASE_BYTES = 112 * MIB  # the interpreter, retry results, connections, and the requests that are being executed
+BASE_BYTES = (
+    112 * MIB
+)  # the interpreter, retry results, the first connections, and the requests that are being executed
+BASE_CONNECTIONS_BYTES = 32 * MIB
 UNMETERED_BYTES = 64 * KIB  # a connection may buffer this much without a pool; the connection limit bounds it
+CONNECTION_BYTES = 32 * KIB  # what an idle stream or watch takes; a plain REST connection takes a third
+TLS_CONNECTION_BYTES = 80 * KIB
 BULK_RESPONSE_BYTES = 256 * KIB  # a larger response takes the bulk lane
 
 
@@ -33,13 +39,16 @@ class Memory:
         percent = (budget - BASE_BYTES) // 100
 
         self.requests = Pool(10 * percent, reserve=2 * percent)
-        """Input that waits: bodies, stream messages, etcd requests, forwarded frames and commits across shards."""
+        """Input that waits: bodies, stream messages, etcd requests, forwarded frames, commits and lock waiters."""
         self.writes = Pool(3 * percent)
         """Writes that a leader has queued. Each is in memory three times: as a frame, decoded, and as an entry."""
         self.responses = Pool(25 * percent)
         """Responses that are being built or wait for their readers, and HTTP/2 streams."""
-        self.watches = Pool(3 * percent)
+        self.watches = Pool(2 * percent)
         """Changes that wait for the readers of native and REST watches."""
+        self.gateway = Pool(percent)
+        """Messages of etcd's JSON streams that wait to be encoded."""
+        self.stalled = StalledReaders()  # those that hold a part of `responses`
 
         self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it
         self.event_bytes_max = min(limits.ETCD_EVENTS_BYTES_MAX, self.responses.total // 3)
@@ -53,6 +62,18 @@ class Memory:
         self.journal_bytes_max = min(limits.JOURNAL_BYTES_MAX, limits.JOURNAL_STORE_BYTES + 3 * percent)
         self.unapplied_bytes_max = min(limits.UNAPPLIED_BYTES_MAX, percent // 4)  # per replica
 
+    def connections_max(self, *, tls: bool) -> int:
+        """Client connections get their part of BASE_BYTES, and what the pools and caches leave."""
+        room = BASE_CONNECTIONS_BYTES + self.spare_bytes
+        return min(limits.CONNECTIONS_MAX, room // (TLS_CONNECTION_BYTES if tls else CONNECTION_BYTES))
+
+    @property
+    def spare_bytes(self) -> int:
+        pools = sum(pool.total for pool in self.pools.values()) + 2 * self.writes.total
+        caches = self.record_cache_bytes + self.overlay_cache_bytes + self.recent_changes_bytes + self.timer_bytes
+        log = self.log_cache_bytes + self.journal_bytes_max
+        return self.budget - BASE_BYTES - pools - caches - log - 2 * self.table_bytes_max
+
     @property
     def pools(self) -> dict[str, Pool]:
         assert self.requests.reserve is not None
@@ -62,6 +83,7 @@ class Memory:
             "writes": self.writes,
             "responses": self.responses,
             "watches": self.watches,
+            "gateway": self.gateway,
         }
 
     def describe(self) -> dict[str, object]:

@@ -156,7 +156,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "HTTP/2 connections closed for a protocol error, a flood, a stalled reader or lack of buffer space."),
     ("etcd_snapshot_bytes", "kvstore_etcd_snapshot_bytes", "Bytes of etcd snapshots sent."),
     ("connections_cut", "kvstore_http_connections_cut",
-     "Connections that timed out sending headers or reading a response."),
+     "Connections that were too slow to send headers or read a response."),
 )  # fmt: skip
 
 # (attribute of Metrics, name, help)
@@ -273,7 +273,10 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_etcd_buffer_bytes": ("", "Memory charged to the HTTP/2 connections of the etcd API."),
     "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),
     "kvstore_tls_plaintext_connections": ("", "Open incoming connections in plaintext although this node has TLS."),
-    "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
+    "kvstore_http_connections_limit": (
+        "",
+        "Maximum client connections, given the memory budget and the open-file limit.",
+    ),
 }
 
 _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as counters

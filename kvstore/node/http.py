@@ -151,6 +151,7 @@ class NodeHttp:
             now=self._clock.perf,
             fatal=fatal,
             memory=self._memory,
+            connections_max=self._connections_max,
             bodies=self._bodies,
             dialer=self._dialer,
             extra_routes=[
@@ -161,9 +162,18 @@ class NodeHttp:
         )
         await self._serve(app)
 
+    @property
+    def _connections_max(self) -> int:
+        return self._memory.connections_max(tls=self._tls is not None)
+
     async def _serve(self, app: web.Application) -> None:
         runner = ApiRunner(
-            app, metrics=self._metrics, memory=self._memory, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls
+            app,
+            metrics=self._metrics,
+            memory=self._memory,
+            connections_max=self._connections_max,
+            shutdown_timeout=SHUTDOWN_SECONDS,
+            tls=self._tls,
         )
         self.runners.append(runner)
         await runner.setup()

@@ -12,6 +12,8 @@ from kvstore.api.http import open_files, server
 from kvstore.api.http.open_files import INTERNAL_MIN, OPEN_FILES_NEEDED, OPEN_FILES_WANTED, Budget, budget_for
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import CONNECTIONS_MAX
+from kvstore.base.memory import Memory
+from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.transport.dial import PEER_HEADER
 from tests.api.conftest import Serve, Served
@@ -64,7 +66,8 @@ def test_a_limit_without_room_for_clients_is_refused(monkeypatch: pytest.MonkeyP
 async def test_peers_and_monitoring_get_in_while_clients_fill_the_limit(
     start: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server, "budget_for", lambda _: Budget(clients=1, reserved=2))
+    for module in server, open_files:
+        monkeypatch.setattr(module, "budget_for", lambda *_: Budget(clients=1, reserved=2))
     api: Served = await start()
     async with contextlib.AsyncExitStack() as stack:
         client, *_ = [await stack.enter_async_context(line(api)) for _ in range(10)]
@@ -87,3 +90,14 @@ async def test_peers_and_monitoring_get_in_while_clients_fill_the_limit(
     assert caplog.text.count("LimitNOFILE") == 1
     await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0, seconds=WAIT_SECONDS)
     assert (await api.call("GET", "/v1/kv/default/k"))[1] == b"v"
+
+
+async def test_the_memory_budget_limits_connections(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(Memory, "connections_max", lambda memory, tls: 3)
+    async with LocalCluster(1) as cluster, contextlib.AsyncExitStack() as stack:
+        http = await stack.enter_async_context(aiohttp.ClientSession(cluster.endpoints[0]))
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="429"):
+            [await stack.enter_async_context(http.ws_connect("/v1/stream")) for _ in range(4)]
+    assert "over the limit of 3: raise --memory" in caplog.text

@@ -98,4 +98,5 @@ def test_the_table_of_memory_sizes_equals_the_code():
             memory.response_bytes_max,
             memory.event_bytes_max,
         ]
-        assert list(map(int, sizes)) == [size // MIB for size in expected]
+        connections = [memory.connections_max(tls=False), memory.connections_max(tls=True)]
+        assert [int(size.replace(",", "")) for size in sizes] == [size // MIB for size in expected] + connections

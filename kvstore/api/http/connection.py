@@ -7,7 +7,7 @@ All reads and writes go through the transport, so it may be a TLS transport.
 
 Invariant: responses leave in request order. The fast path starts only when every earlier request is answered, and
            input that arrives meanwhile is held back, with reading paused.
-Invariant: a response that was passed to `charge_response` stays charged until the socket has taken it.
+Invariant: what was passed to `charge_response` or `push` stays charged until the socket has taken it.
 Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
 Invariant: a client that half-closes a plaintext connection gets the responses to its complete requests, unless the
            handler calls `close_on_eof`.
@@ -33,9 +33,9 @@ from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code, ShareExceeded
 from kvstore.base.limits import KIB
-from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
 from kvstore.base.metrics import Metrics
-from kvstore.base.pool import BULK, SMALL, Hold, Pool
+from kvstore.base.pool import BULK, SMALL, Hold
 
 if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, and a cursor
+WAITING_BYTES_MAX = 16 * KIB  # a larger request does not wait for a turn, because only its handler takes it from a pool
+PUSH_BUFFER_BYTES = 8 * KIB  # of an endless response, this much may wait in the transport without being charged
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
 _RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
@@ -72,7 +74,7 @@ class ServerState:
     slots: ConnectionSlots
     refusals: RefusalPace
     metrics: Metrics
-    responses: Pool
+    memory: Memory
     header_seconds: float
     keepalive_seconds: float
     stall_seconds: float
@@ -126,6 +128,11 @@ def close_on_eof(request: web.BaseRequest) -> None:
         handler.front.close_on_eof()
 
 
+def disconnect(request: web.BaseRequest, reason: str) -> None:
+    if isinstance(handler := request.protocol, BoundedHandler) and handler.front is not None:
+        handler.front.disconnect(reason)
+
+
 def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size: int, *, read: bool) -> None:
     """Take the memory for a response that is about to be written. Raises ShareExceeded, but only for a `read`."""
     if size <= UNMETERED_BYTES or transport is None or transport.is_closing():
@@ -136,6 +143,17 @@ def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size
             raise ShareExceeded("too many responses are waiting for their readers")
         unsent.move(keyspace)
         unsent.resize(unsent.amount + 2 * size)  # the transport may copy it
+
+
+async def push(request: web.BaseRequest, response: web.StreamResponse, keyspace: str, data: bytes, held: int) -> None:
+    """Write a part of an endless response. `held` is the other memory that the caller keeps until that is done."""
+    if not isinstance(handler := request.protocol, BoundedHandler) or (connection := handler.front) is None:
+        return await response.write(data)
+    connection.charge_push(keyspace, 2 * len(data) + held)  # the transport may copy it
+    try:
+        return await response.write(data)
+    finally:
+        connection.release_sent()
 
 
 def _queue_for(data: bytes) -> tuple[bytes, bool]:
@@ -154,7 +172,7 @@ class Connection(asyncio.Protocol):
         self.state = state
         self.has_client_slot = has_client_slot
         self.plaintext_refused = False
-        self.unsent = Hold(state.responses, "")
+        self.unsent = Hold(state.memory.responses, "")
         self._encrypted = False
         self._slot = slot
         self._loop = asyncio.get_running_loop()
@@ -177,6 +195,7 @@ class Connection(asyncio.Protocol):
         self._lingering = False
         self._half_closed = False
         self._closes_on_eof = False
+        self._pushes = False
         self._held = b""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
@@ -208,6 +227,7 @@ class Connection(asyncio.Protocol):
                 timer.cancel()
         del self.state.connections[self]
         self.unsent.release()
+        self.state.memory.stalled.discard(self.unsent)
         self.state.slots.release(self.slot)
         self._handler.front = None
         self._handler.connection_lost(exc)
@@ -252,7 +272,7 @@ class Connection(asyncio.Protocol):
         if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
-        elif self._scanner.begun > self._answered or self.state.turns.admit():  # only a request's start waits
+        elif self._scanner.begun > self._answered or self.state.turns.admit() or len(data) > WAITING_BYTES_MAX:
             self._dispatch(data)
         else:
             self._held, self._awaits_turn = data, True
@@ -305,8 +325,8 @@ class Connection(asyncio.Protocol):
         self._in_fast_path = self._in_handler = self._closes_on_eof = False
         self._last_response_sent = not keep_alive
         self._answered += 1
-        if self.unsent.amount and self._stall_timer is None:
-            self.unsent.release()
+        if self.unsent.amount:
+            self.release_sent()
         self._answered_at = now = self._loop.time()
         if self._half_closed and self._answered >= self._scanner.complete and not self.transport.is_closing():
             self.transport.close()
@@ -316,6 +336,20 @@ class Connection(asyncio.Protocol):
             self._pace_timer = self._loop.call_at(until, self._end_pacing)
         elif self._held:
             self._loop.call_soon(self._release_held)  # not from inside the replica's callback
+
+    def charge_push(self, keyspace: str, size: int) -> None:
+        if not self._pushes:
+            self._pushes = True
+            self.transport.set_write_buffer_limits(PUSH_BUFFER_BYTES)
+        self.unsent.move(keyspace)
+        self.unsent.resize(self.unsent.amount + size)
+        self.state.memory.stalled.make_room(self.unsent)
+        if self._stall_timer is not None:
+            self.state.memory.stalled.add(self.unsent, self.disconnect)
+
+    def release_sent(self) -> None:
+        if self._stall_timer is None:
+            self.unsent.release()
 
     def _end_pacing(self) -> None:
         self._pace_timer, self._renewed_while_paced = None, False
@@ -344,7 +378,7 @@ class Connection(asyncio.Protocol):
         elif self._awaits_turn:
             self._check_idle_in(self.state.header_seconds)
         elif self._answered == 0:
-            self._disconnect("timed out waiting for request headers")
+            self.disconnect("timed out waiting for request headers")
         elif (left := self._answered_at + self.state.keepalive_seconds - self._loop.time()) > 0.001:
             self._check_idle_in(left)
         else:
@@ -354,10 +388,13 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._handler.pause_writing()
+        if self.unsent.amount:
+            self.state.memory.stalled.add(self.unsent, self.disconnect)
         self._watch_stall()
 
     def resume_writing(self) -> None:
         self.unsent.release()
+        self.state.memory.stalled.discard(self.unsent)
         self._handler.resume_writing()
         if self._stall_timer is not None:
             self._stall_timer.cancel()
@@ -372,11 +409,11 @@ class Connection(asyncio.Protocol):
         if self._in_tls_shutdown():
             return
         if waiting_bytes(self.transport) >= waiting_before:
-            self._disconnect("the client stopped reading")
+            self.disconnect("the client stopped reading")
         else:
             self._watch_stall()
 
-    def _disconnect(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         self.state.metrics.connections_cut += 1
         logger.info("connection from %s closed: %s", self.transport.get_extra_info("peername"), reason)
         reset(self.transport)

@@ -15,8 +15,7 @@ from typing import Protocol
 
 from aiohttp import web
 
-from kvstore.api.http.open_files import REMEDY, Budget
-from kvstore.base.limits import CONNECTIONS_MAX
+from kvstore.api.http.open_files import Budget, remedy_for
 from kvstore.base.metrics import Metrics
 from kvstore.transport.dial import PEER_HEADER
 from kvstore.transport.quiet_log import QuietLog
@@ -100,6 +99,5 @@ class ConnectionSlots:
 
     def count_refusal(self) -> None:
         self._metrics.connections_refused += 1
-        remedy = REMEDY if self.budget.clients < CONNECTIONS_MAX else "spread the clients over more nodes"
-        text = f"refusing client connections over the limit of {self.budget.clients}: {remedy}"
+        text = f"refusing client connections over the limit of {self.budget.clients}: {remedy_for(self.budget)}"
         self._log.warn("refused", text, now=asyncio.get_running_loop().time())

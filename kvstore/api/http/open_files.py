@@ -33,10 +33,17 @@ class Budget(NamedTuple):
     reserved: int  # in addition, for peers and monitoring
 
 
-def budget_for(open_files: int) -> Budget:
+def budget_for(open_files: int, connections_max: int = CONNECTIONS_MAX) -> Budget:
     internal = min(max(open_files // 4, INTERNAL_MIN), INTERNAL_MAX)
     reserved = min(max(open_files // 8, RESERVED_MIN), RESERVED_MAX)
-    return Budget(clients=min(max(open_files - internal - reserved, 0), CONNECTIONS_MAX), reserved=reserved)
+    return Budget(clients=min(max(open_files - internal - reserved, 0), connections_max), reserved=reserved)
+
+
+def remedy_for(budget: Budget) -> str:
+    """What to do about refused connections."""
+    if budget.clients >= CONNECTIONS_MAX:
+        return "spread the clients over more nodes"
+    return "raise --memory" if budget.clients < budget_for(open_files_limit()).clients else REMEDY
 
 
 def open_files_limit() -> int:

@@ -4,7 +4,7 @@ Replicating a write takes several iterations. If each of them served every busy 
 heartbeats and renewals until leaders and leases were lost. Requests are counted rather than timed, because most of
 their work happens later, in a task.
 
-Invariant: an iteration begins at most twice REQUESTS_PER_TURN requests.
+Invariant: an iteration begins at most twice REQUESTS_PER_TURN of the requests that ask for a turn.
 Invariant: queues take turns, so the number of one keyspace's connections does not delay those of another.
 """
 

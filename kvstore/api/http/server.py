@@ -142,8 +142,7 @@ class ApiRunner(web.AppRunner):
         super().__init__(
             app, access_log=None, shutdown_timeout=shutdown_timeout, handler_cancellation=handler_cancellation
         )
-        budget = budget_for(open_files_limit())
-        budget = budget._replace(clients=min(budget.clients, connections_max))
+        budget = budget_for(open_files_limit(), connections_max)
         self.slots = slots or ConnectionSlots(budget, metrics)
         self._shutdown_seconds = shutdown_timeout
         self._bounded: BoundedServer | None = None
@@ -153,7 +152,7 @@ class ApiRunner(web.AppRunner):
             slots=self.slots,
             refusals=RefusalPace() if front_end is None else front_end.refusals,
             metrics=metrics,
-            responses=(memory or Memory()).responses,
+            memory=memory or Memory(),
             header_seconds=header_seconds,
             keepalive_seconds=KEEPALIVE_SECONDS,
             stall_seconds=stall_seconds,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
-from kvstore.api.http.connection import close_on_eof
+from kvstore.api.http.connection import close_on_eof, push
 from kvstore.api.http.encoding import bytes_field, found_json
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.open_files import budget_for, open_files_limit
@@ -57,11 +57,12 @@ _decode = msgspec.json.Decoder(WatchBody).decode
 
 
 class WatchEndpoint:
-    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader, connections_max: int) -> None:
         self._service = service
         self._limits = limits
         self._bodies = bodies
-        self._shares = Pool(int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE), ratio=KEYSPACE_RATIO)
+        clients = budget_for(open_files_limit(), connections_max).clients
+        self._shares = Pool(int(clients * CONNECTIONS_SHARE), ratio=KEYSPACE_RATIO)
         self._streams: dict[asyncio.Timeout, None] = {}
         self._closed = False
 
@@ -123,7 +124,9 @@ class WatchEndpoint:
         try:
             async with scope:
                 await response.prepare(request)
-                await _relay(response, source, encoder, partial(self._service.slices, keyspace))
+                write = partial(push, request, response, keyspace)
+                error = await _relay(write, source, encoder, partial(self._service.slices, keyspace))
+                await response.write_eof(encoder.closing(error))
         except TimeoutError:
             transport = request.transport
             if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
@@ -139,22 +142,32 @@ class WatchEndpoint:
 
 
 async def _relay(
-    response: web.StreamResponse, source: EventSource, encoder: WatchEncoder, pace: Callable[[], Slices]
-) -> None:
-    await response.write(encoder.opening())
+    write: Callable[[bytes, int], Awaitable[None]],
+    source: EventSource,
+    encoder: WatchEncoder,
+    pace: Callable[[], Slices],
+) -> KVError:
+    """Return the error that ended the watch. It keeps no values while it waits for changes."""
+
+    async def send(events: list[Event]) -> None:
+        slices = pace()
+        held = sum([len(one.value or b"") + len(one.previous.value if one.previous else b"") for one in events])
+        for chunk in encoder.chunks(events):
+            await write(chunk, held)
+            await slices.pause()  # writes to a fast reader never yield
+
+    await write(encoder.opening(), 0)
     while True:
         try:
             async with asyncio.timeout(KEEPALIVE_SECONDS):
                 events = await source.next()
         except KVError as error:
-            return await response.write_eof(encoder.closing(error))
+            return error
         except TimeoutError:
-            await response.write(KEEPALIVE)
+            await write(KEEPALIVE, 0)
             continue
-        slices = pace()
-        for chunk in encoder.chunks(events):
-            await response.write(chunk)
-            await slices.pause()  # writes to a fast reader never yield
+        await send(events)
+        del events
 
 
 def _watched(query: Mapping[str, bytes]) -> Span:
@@ -164,6 +177,12 @@ def _watched(query: Mapping[str, bytes]) -> Span:
         raise Invalid("give a key, a prefix, or start and end, but only one of them")
     check_key(query["key"])
     return Span(start=query["key"], end=key_after(query["key"]))
+
+
+def _taken(buffer: bytearray) -> bytes:
+    data = bytes(buffer)
+    buffer.clear()
+    return data
 
 
 class WatchEncoder:
@@ -187,10 +206,11 @@ class WatchEncoder:
             self._last = event
             chunk += self._report(event.token) if event.type == "progress" else self._change(event)
             if len(chunk) >= CHUNK_BYTES:
-                yield bytes(chunk)
-                chunk.clear()
+                yield _taken(chunk)
         if chunk:
-            yield bytes(chunk)
+            yield _taken(chunk)
+        if self._last is not None:  # only its token is needed
+            self._last = msgspec.structs.replace(self._last, value=None, previous=None)
 
     def closing(self, error: KVError) -> bytes:
         body = problem_of(error).body

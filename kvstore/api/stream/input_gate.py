@@ -20,7 +20,9 @@ RECHECK_SECONDS = 0.5  # the stream that has the turn may be slow
 
 
 class InputGate(asyncio.Protocol):
-    def __init__(self, transport: asyncio.Transport, pool: Pool, overdrafts: Pool, keyspace: Callable[[], int]) -> None:
+    def __init__(
+        self, transport: asyncio.Transport, pool: Pool, overdrafts: Pool, keyspace: Callable[[], int | str]
+    ) -> None:
         protocol = transport.get_protocol()
         assert isinstance(protocol, asyncio.Protocol)
         self._transport = transport

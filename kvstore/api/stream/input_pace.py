@@ -25,7 +25,7 @@ class InputPace:
 
     def __init__(self, perf: Callable[[], float]) -> None:
         self._slices = LongWork(perf)
-        self._waiting: dict[int, deque[Callable[[], None]]] = {}  # by keyspace, in turn order; no queue is empty
+        self._waiting: dict[int | str, deque[Callable[[], None]]] = {}  # by keyspace, in turn order; no queue is empty
         self._wants_slice = False
         self.exhausted = False  # until the next iteration
         self._perf = perf
@@ -44,7 +44,7 @@ class InputPace:
             self.exhausted = True
             asyncio.get_running_loop().call_soon(self._renew)
 
-    def in_turn(self, keyspace: int, step: Callable[[], None]) -> None:
+    def in_turn(self, keyspace: int | str, step: Callable[[], None]) -> None:
         """Call `step` once, in a later slice. It must not raise. Short steps share a slice."""
         self._waiting.setdefault(keyspace, deque()).append(step)
         self._ask_for_slice()

@@ -109,6 +109,7 @@ class StreamSession:
         "_out",
         "_out_bytes",
         "_service",
+        "_stalled",
         "_unanswered",
         "_unsent",
         "_wake",
@@ -152,13 +153,14 @@ class StreamSession:
         memory = memory or Memory()
         self._backlog = WaitingInput(memory.requests)
         self._unsent = Hold(memory.responses, 0)  # `_out`, and the last message that was taken
+        self._stalled = memory.stalled
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
         self._discarded_bytes = 0  # at least this much was read for oversized replies since the last `take`
         self.client = ""  # the name from Hello
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
-        self.keyspace = 0  # named by recent input; only selects whose turn and share the stream takes
+        self.keyspace: int | str = 0  # named by recent input; only selects whose turn and share the stream takes
         self.overloaded = False  # set by an OVERLOADED reply; the driver clears it
         self.peer = False  # another node forwards requests on this stream
         self.throttled = False  # paused by the driver (refusal_pace)
@@ -294,7 +296,7 @@ class StreamSession:
                 self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             elif kind is Gets and service.node_frames:
                 self._unanswered += 1
-                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr,assignment]
+                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr]
                 service.get_keys(frame, self._on_gets)  # type: ignore[arg-type]
             elif kind is Writes and service.node_frames:
                 self._unanswered += 1
@@ -306,7 +308,7 @@ class StreamSession:
                 service.mutate(frame, self._on_mutated)  # type: ignore[arg-type]  # narrowed by type()
             elif kind is Read:
                 self._unanswered += 1
-                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr,assignment]
+                reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr]
                 service.read(frame, self._on_read)  # type: ignore[arg-type]
             else:
                 self._on_control(frame)
@@ -317,9 +319,19 @@ class StreamSession:
         if writes:
             service.begin_writes()
 
+    def on_stalled(self, disconnect: Callable[[str], None]) -> None:
+        """The socket takes no more, until the driver calls `take` again."""
+        if not (self.peer or self.closed):
+            self._unsent.move(self.keyspace)
+            self._unsent.resize(max(self._unsent.amount, 2 * UNMETERED_BYTES))  # in the transport, and in `_out`
+            self._stalled.add(self._unsent, disconnect)
+            self._stalled.make_room(self._unsent)
+
     def take(self) -> bytes | None:
         """The next message, with as many buffered replies as fit, or None if there are none."""
         out = self._out
+        if self._unsent.amount:
+            self._stalled.discard(self._unsent)
         if not out:
             if self._unsent.amount:
                 self._unsent.release()
@@ -378,6 +390,7 @@ class StreamSession:
         self._backlog.clear()
         self._out.clear()
         self._unsent.release()
+        self._stalled.discard(self._unsent)
         self._out_bytes = 0
         self._wake = _ignore  # break the reference cycle
 
@@ -424,11 +437,13 @@ class StreamSession:
             self._service.poll(frame, self._on_read)
         elif isinstance(frame, Watch | Credit | Cancel):
             if self._watches is None:
-                self._watches = StreamWatches(self._service, self._push_encoded, lambda: self._out_bytes)
+                self._watches = StreamWatches(self._service, self._push_unasked, lambda: self._out_bytes)
             if type(frame) is Watch and frame.id in self._watches:
                 self.fail(CloseCode.PROTOCOL_ERROR, "the id belongs to an open watch")
             else:
                 self._watches.receive(frame)
+                if type(frame) is Watch and frame.id in self._watches:
+                    self.keyspace = frame.keyspace
         elif isinstance(frame, Gets | Writes):
             self._refuse(frame.id, Code.INVALID, "Gets and Writes are not offered on this connection")
         else:
@@ -557,6 +572,11 @@ class StreamSession:
 
     def _push(self, reply: Reply) -> None:
         self._push_encoded(encode(reply))
+
+    def _push_unasked(self, data: bytes) -> None:
+        self._push_encoded(data)
+        if self._unsent.amount:
+            self._stalled.make_room(self._unsent)
 
     def _push_encoded(self, data: bytes) -> None:
         if self.closing is not None or self.closed:

@@ -14,9 +14,11 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from aiohttp import web
 
+from kvstore.api.http.connection import disconnect
 from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.sockets import waiting_bytes
@@ -278,6 +280,8 @@ class _Connection:
         channel, session = self._channel, self.session
         while channel.writable and (message := session.take()) is not None:
             channel.send(message)
+        if not channel.writable:
+            session.on_stalled(partial(disconnect, self._request))
         if session.closing is not None:
             if self._closer is None and not session.closed:
                 self._closer = self._loop.create_task(self._close(*session.closing))

@@ -52,7 +52,8 @@ RULES = (
     ),
     Rule(
         "connections_refused", "connections_refused", WARNING, "connections refused at the limit",
-        "new clients cannot use the node", "raise its limit on open files, or spread the clients over more nodes",
+        "new clients cannot use the node",
+        "raise its --memory or its limit on open files, or spread the clients over more nodes",
     ),
     Rule(
         "sessions_expired", "sessions_expired", WARNING, "writes refused with SESSION_EXPIRED",

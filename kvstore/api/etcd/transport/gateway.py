@@ -167,7 +167,7 @@ class _Gateway:
         response = web.StreamResponse(headers=_JSON)
         try:
             async with self._calling(method, request) as call:
-                stream = JsonStream(method, call, request, response)
+                stream = JsonStream(method, call, request, response, self._memory.gateway)
                 await stream.serve(method.streaming(call, stream))
         except RpcError as error:
             code = HTTPStatus(_HTTP_STATUS.get(error.status, 500))

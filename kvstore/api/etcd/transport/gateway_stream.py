@@ -1,6 +1,8 @@
 """A streaming RPC over HTTP: JSON objects in the request body, and one line per response.
 
 Invariant: each response is one HTTP chunk, because some clients parse chunks rather than lines.
+Invariant: queued messages are charged to the pool that `has_room` consults. While the stream waits for its client, they
+           are charged to the connection instead, so a stalled client takes no room from the other streams.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call, Message, Method
 from kvstore.api.etcd.transport import gateway_json
+from kvstore.api.http.connection import push
 from kvstore.base.limits import KIB
 from kvstore.base.long_work import Slices
+from kvstore.base.pool import Hold, Pool
 
 SMALL_REQUEST_BYTES_MAX = 64 * KIB  # for requests that hold no value
 QUEUE_BYTES = 256 * KIB
@@ -33,7 +37,9 @@ def encode_response(method: Method, response: Message) -> Iterator[bytes]:
 class JsonStream:
     """Implements `rpc.Stream`. The response starts with the first message, so an earlier error can set its status."""
 
-    def __init__(self, method: Method, call: Call, request: web.Request, response: web.StreamResponse) -> None:
+    def __init__(
+        self, method: Method, call: Call, request: web.Request, response: web.StreamResponse, pool: Pool
+    ) -> None:
         self._method = method
         self._call = call
         self._request = request
@@ -41,6 +47,8 @@ class JsonStream:
         self._splitter = gateway_json.Splitter(SMALL_REQUEST_BYTES_MAX)
         self._queue: deque[tuple[bytes | Composed, int]] = deque()  # with their sizes
         self._queued_bytes = 0
+        self._queued = Hold(pool, call.keyspace)
+        self._writing = False
         self._changed = asyncio.Event()
         self._written = asyncio.Event()
 
@@ -61,15 +69,27 @@ class JsonStream:
         size = len(data) if isinstance(data, bytes) else data.size()
         self._queue.append((data, size))
         self._queued_bytes += size
+        self._charge()
         self._changed.set()
 
+    def _charge(self) -> None:
+        size = min(self._queued_bytes, self._queued.pool.total // 4)  # one huge message must not stop other keyspaces
+        self._queued.resize(0 if self._writing else size)
+
     def has_room(self) -> bool:
-        return self._queued_bytes < QUEUE_BYTES
+        renews = self._method.request is pb.LeaseKeepAliveRequest
+        return not self._is_full() and (renews or self._queued.pool.allows(self._queued.keyspace))
+
+    def _is_full(self) -> bool:
+        return self._writing or self._queued_bytes >= QUEUE_BYTES
 
     async def drain(self) -> None:
         while not self.has_room():
-            self._written.clear()
-            await self._written.wait()
+            if self._is_full():
+                self._written.clear()
+                await self._written.wait()
+            elif (turn := await self._queued.pool.wait(self._queued.keyspace, None)) is not None:
+                turn.release()
 
     async def serve(self, handler: Awaitable[None]) -> None:
         """Write everything that the handler sends, and then raise its error, if any."""
@@ -86,6 +106,8 @@ class JsonStream:
                     slices = self._call.slices()
             task.result()
         finally:
+            self._writing = True  # for good, so that nothing more is charged
+            self._charge()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
@@ -95,6 +117,10 @@ class JsonStream:
         for piece in encode_response(self._method, data):
             line.append(piece)
             await slices.pause()
-        await self._response.write(b"".join((*line, b"}\n")))
-        self._queued_bytes -= size
+        whole, self._writing = b"".join((*line, b"}\n")), True
+        del line
+        self._charge()
+        await push(self._request, self._response, self._call.keyspace, whole, self._queued_bytes)
+        self._queued_bytes, self._writing = self._queued_bytes - size, False
+        self._charge()
         self._written.set()
