@@ -128,7 +128,6 @@ class Limits:
         return _with_etcd_values(self) if etcd else self
 
 
-@lru_cache(maxsize=8)
 def disk_free_bytes_min(
     total_bytes: int, at_least: int = DISK_FREE_BYTES_MIN, fraction: float = DISK_FREE_FRACTION_MIN
 ) -> int:
@@ -136,6 +135,7 @@ def disk_free_bytes_min(
     return max(at_least, int(total_bytes * fraction))
 
 
+@lru_cache(maxsize=8)
 def _with_etcd_values(limits: Limits) -> Limits:
     return replace(limits, value_bytes_max=max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX))
 
