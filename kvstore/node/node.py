@@ -425,7 +425,7 @@ class Node:
             directory.path / "policy",
             directory.path / HEALTH,
             directory.marker.on_damage,
-            directory.marker.clear,
+            directory.marker.clear_soon,
             directory.was_checked,
             directory.rewrites,
             directory.format_damage,

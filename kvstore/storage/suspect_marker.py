@@ -14,6 +14,7 @@ Invariant: a blank marker still occupies a block, so that a line can be added on
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -50,6 +51,8 @@ class SuspectMarker:
         self.crashed_again = bool(self.crash) and _CHECKED in lines
         self.is_set = bool(self.damage or self.crash) or lines.count(_START) >= SHORT_RUNS_MAX
         self._holds_damage = False
+        self._closed = False
+        self._clearing = threading.Lock()
 
     def on_start(self) -> None:
         self._add(_START)
@@ -59,15 +62,20 @@ class SuspectMarker:
 
     def on_damage(self, error: FileDamaged) -> None:
         """Record the damage, so that `clear` no longer has an effect."""
-        if not self._holds_damage:
-            self._holds_damage = True
-            self._add(f"{_DAMAGED}{error.file}: {' '.join(error.text.split())}")
+        with self._clearing:
+            if not self._holds_damage:
+                self._holds_damage = True
+                self._add(f"{_DAMAGED}{error.file}: {' '.join(error.text.split())}")
 
     def clear(self) -> None:
-        if not self._holds_damage:
-            with suppress(OSError):
+        with self._clearing, suppress(OSError):
+            if not (self._holds_damage or self._closed):
                 os.ftruncate(self.descriptor, 0)
                 self._add("")
+
+    def clear_soon(self) -> None:
+        """For the event loop, which a stalled disk must not stop."""
+        threading.Thread(target=self.clear, name="clear-marker", daemon=True).start()
 
     def _add(self, line: str) -> None:
         """Not synced: after a power cut, the damage is simply found again. A failure loses no more than that."""
@@ -75,4 +83,6 @@ class SuspectMarker:
             os.write(self.descriptor, f"{line}\n".encode(errors="backslashreplace"))
 
     def close(self) -> None:
-        os.close(self.descriptor)
+        with self._clearing:
+            self._closed = True
+            os.close(self.descriptor)

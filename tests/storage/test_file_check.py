@@ -5,10 +5,12 @@ LMDB opens no file that fails the check.
 """
 
 import mmap
+import os
 import random
 import shutil
 import subprocess
 import sys
+import threading
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -209,6 +211,19 @@ def test_the_marker_is_set_by_damage_a_crash_or_repeated_short_runs(tmp_path):
     assert damaged.is_set and damaged.damage == {"log/data.mdb": "page 7: bad"}
     (tmp_path / "SUSPECT").write_bytes(b"\nFatal Python error: Aborted\xff\n")
     assert run().is_set and "Aborted" in run().crash
+
+
+def test_clearing_the_marker_need_not_wait_for_the_disk(tmp_path, monkeypatch):
+    marker, truncate = SuspectMarker(tmp_path), os.ftruncate
+    marker.on_start()
+    begun, thawed = threading.Event(), threading.Event()
+    monkeypatch.setattr(os, "ftruncate", lambda *arguments: (begun.set(), thawed.wait(30), truncate(*arguments)))
+    marker.clear_soon()
+    assert begun.wait(30)
+    assert (tmp_path / "SUSPECT").read_text() == "start\n"
+    thawed.set()
+    marker.close()
+    assert (tmp_path / "SUSPECT").read_text() == "\n"
 
 
 @pytest.mark.slow
