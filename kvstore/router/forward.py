@@ -26,7 +26,7 @@ from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY
 from kvstore.base.tasks import Tasks
 from kvstore.operations.codec import first_priority
 from kvstore.operations.traits import Priority
-from kvstore.transport.dial import PEER_HEADER, set_socket_options
+from kvstore.transport.dial import PADDING, PEER_HEADER, set_socket_options
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.wire import stream
 from kvstore.wire.channel import ChannelClosed, WebSocketChannel
@@ -294,7 +294,7 @@ class Forwarder:
         socket = await self._session.ws_connect(
             self._dialer.url(address, "/v1/stream"),
             ssl=self._dialer.ssl,
-            headers={PEER_HEADER: "1", SIGNATURE_HEADER: signature},
+            headers={PEER_HEADER: "1", SIGNATURE_HEADER: signature, **PADDING},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
             autoping=False,  # the channel answers pings, and must see pongs

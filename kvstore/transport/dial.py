@@ -29,6 +29,9 @@ PATHS = {
 }
 PEER_HEADER = "Kv-Peer"
 """Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
+PADDING = {"Kv-Padding": "-" * 2_000}
+"""Makes a link that drops full-sized packets fail to connect, so that it counts as cut. Otherwise it would pass every
+probe, and stall at the first large message after each reconnection."""
 _UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel drops unsent data; otherwise a close lingers for minutes
 
 
@@ -72,7 +75,7 @@ async def dial(
                 websocket = await session.ws_connect(
                     dialer.url(address, PATHS[purpose]),
                     ssl=dialer.ssl,
-                    headers=OFFER if purpose is Purpose.RAFT and settings.plain_framing else None,
+                    headers={**PADDING, **(OFFER if purpose is Purpose.RAFT and settings.plain_framing else {})},
                     max_msg_size=WEBSOCKET_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=settings.farewell_seconds_max),
                     heartbeat=heartbeat,

@@ -457,3 +457,17 @@ async def test_a_dialer_that_has_gone_before_it_is_answered_is_no_error(
             await session.ws_connect(f"http://{node.address}/v1/peer/raft")
     await node.stop()
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+async def test_a_connection_opens_with_more_than_one_packet() -> None:
+    """So a link that drops full-sized packets never counts as up."""
+    one, two = Node("n1"), Node("n2")
+    proxy, forwarded = Proxy(two.port), []
+    proxy.on_forward = lambda: forwarded.append(proxy.forwarded)
+    await proxy.start()
+    await two.start()
+    await one.start({two.node: proxy.address})
+    await one.handler.until_event("up", two.node, two.boot)
+    assert forwarded[0] > 1_500
+    await stop_all(one, two)
+    await proxy.stop()
