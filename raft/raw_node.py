@@ -593,6 +593,11 @@ class RawNode:
     def barred(self) -> bool:
         return self._core.barred
 
+    def has_stored(self, peer: int, index: int) -> bool:
+        """Whether this replica leads, and knows that the peer has stored its log up to the index."""
+        progress = self._core.tracker.progress.get(peer)
+        return self._core.leading is not None and progress is not None and progress.match >= index
+
     def status(self) -> Status:
         core = self._core
         log = core.log

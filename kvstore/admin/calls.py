@@ -65,6 +65,10 @@ class Defragmenting(Struct):
     busy: bool
 
 
+class Lagging(Struct):
+    shards: dict[str, list[int]]  # by node id
+
+
 class EtcdUrls(Struct):
     urls: dict[str, list[str]] = {}
 
@@ -97,6 +101,8 @@ def member_report(*, name: str, path: str) -> MemberReport: ...
 def pulse() -> Document: ...
 @operation(5.0, effect=False)
 def census() -> Document: ...
+@operation(2.0, effect=False)
+def lagging_voters() -> Lagging: ...
 @operation(0.5, effect=False)
 def etcd_urls() -> EtcdUrls: ...
 @operation(max(DEFRAG_SECONDS_MAX, HASH_SECONDS_MAX + 60.0))  # the longest of the operations that it may carry

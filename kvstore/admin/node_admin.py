@@ -19,6 +19,7 @@ from kvstore.admin import calls
 from kvstore.admin.access import commit_meta
 from kvstore.admin.archives import ArchiveAdmin
 from kvstore.admin.calls import META_TIMEOUT_MS
+from kvstore.admin.catch_up import CatchUp
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.detours import Detours
@@ -87,7 +88,8 @@ class NodeAdmin:
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.retention = Retention(host, peers, self.policy.cache)
         self.renewal_backlog = RenewalBacklog(router, peers)
-        self.placement = PlacementAdmin(host, self)
+        self._catch_up = CatchUp(host, peers, gossip)
+        self.placement = PlacementAdmin(host, self, self._catch_up)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
             host, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
@@ -121,7 +123,7 @@ class NodeAdmin:
             cluster=cluster,
             started_ms=started_ms,
         )
-        self._readiness = Readiness(host, router)
+        self._readiness = Readiness(host, router, self._catch_up)
         self._membership: MembershipAdmin = MembershipAdmin(
             host,
             environment,
@@ -171,6 +173,7 @@ class NodeAdmin:
         handlers = [
             calls.records.handled_by(self._records_here),
             *self._detours.handlers,
+            *self._catch_up.handlers,
             *self._membership.handlers,
             *self._shards.handlers,
             *self.placement.handlers,

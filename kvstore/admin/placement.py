@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.calls import CHANGE_SECONDS_MAX, META_SECONDS_MAX
+from kvstore.admin.catch_up import CatchUp
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.rpc import Call, R
 from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable
@@ -67,8 +68,9 @@ class PlacementAdmin:
 
     placement_service: PlacementService
 
-    def __init__(self, host: HostDriver, node: PlacementAccess) -> None:
+    def __init__(self, host: HostDriver, node: PlacementAccess, catch_up: CatchUp) -> None:
         self._host = host
+        self._catch_up = catch_up
         self._node = node
         self.handlers = [
             calls.report.handled_by(self._report_here),
@@ -245,7 +247,8 @@ class PlacementAdmin:
         service = self.placement_service
         nodes = {one.node: one.name for one in self.select(name, host=host)}
         # Reports and gossip are seconds old, and `can_stop` must not count on a node that has just failed.
-        standby = standby_of(await self._node.pulses(), service.down_now())
+        pulses, (lagging, silent) = await asyncio.gather(self._node.pulses(), self._catch_up.lagging())
+        standby = standby_of(pulses, {*service.down_now(), *silent}, lagging)
         draining = nodes.keys() <= set(service.desired().draining.values())
         progress = service.driver.drain_progress(*nodes, standby=standby)
         return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
@@ -391,13 +394,18 @@ class PlacementAdmin:
         return calls.Seen(pack(report) if report is not None else "")
 
 
-def standby_of(pulses: Mapping[str, Mapping[str, Any] | None], down: Collection[str]) -> Standby:
-    """What the nodes' own answers say about their votes. `pulses`: see admin/observation."""
+def standby_of(
+    pulses: Mapping[str, Mapping[str, Any] | None], down: Collection[str], lagging: Mapping[str, Collection[int]]
+) -> Standby:
+    """What the nodes' own answers say about their votes. `pulses`: see admin/observation; `lagging`: catch_up."""
     answers = {node: pulse for node, pulse in pulses.items() if pulse is not None and not pulse.get("slow")}
     reasons = ("stopping", "disk_slow", "defragmenting")
     failing = [node for node, pulse in answers.items() if any(map(pulse.get, reasons))]
     return Standby(
         absent=frozenset({*down, *failing, *pulses.keys() - answers.keys()}),
-        unusable={node: {*pulse.get("failed", ()), *pulse.get("damaged", ())} for node, pulse in answers.items()},
+        unusable={
+            node: {*pulse.get("failed", ()), *pulse.get("damaged", ()), *lagging.get(node, ())}
+            for node, pulse in answers.items()
+        },
         unheard={node: set(pulse.get("unheard", ())) for node, pulse in answers.items()},
     )

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from kvstore import operations as ops
+from kvstore.admin.catch_up import CatchUp
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.health import STALLS, Severity
 from kvstore.base.shards import ReplicaRole, Route
@@ -27,10 +28,12 @@ USEFUL_ATTEMPTS, USEFUL_TIMEOUT_MS = 3, 800  # together within a probe's 3 s
 
 
 class Readiness:
-    def __init__(self, host: HostDriver, router: ShardRouter) -> None:
+    def __init__(self, host: HostDriver, router: ShardRouter, catch_up: CatchUp) -> None:
         self._core = host.core
         self._environment = host.environment
         self._router = router
+        self._catch_up = catch_up
+        self._has_caught_up = False
 
     async def ready(self) -> dict[str, Any]:
         """Check that the disk works, and that every known shard has a leader that answers. Raises Unavailable."""
@@ -45,9 +48,10 @@ class Readiness:
                 raise Unavailable(f"shard {route.id} has no leader known to this node")
         timeout_ms = int(READY_TIMEOUT_MS * self._environment.config.timeout_scale)
         reads = [self._read(route, timeout_ms) for route in self._samples(routes)]
-        for outcome in await asyncio.gather(*reads, return_exceptions=True):
+        for outcome in await asyncio.gather(*reads, self._check_caught_up(), return_exceptions=True):
             if outcome is not None:
                 raise outcome
+        self._has_caught_up = True
         return {"ready": True, "shards": len(routes)}
 
     async def useful(self) -> dict[str, Any]:
@@ -63,6 +67,16 @@ class Readiness:
                 await self._read(route, USEFUL_TIMEOUT_MS)
                 return {"ready": True, "shards": len(routes)}
         raise Unavailable("this node cannot read from any shard")
+
+    async def _check_caught_up(self) -> None:
+        """A rolling restart stops the next node once this one is ready. Later lag leaves it in service, since it
+        forwards requests. A replica that has stopped does not catch up by waiting."""
+        if self._has_caught_up:
+            return
+        lagging, _ = await self._catch_up.lagging()
+        for shard in sorted(lagging.get(self._environment.node, ())):
+            if (replica := self._core.replicas.get(shard)) is None or not replica.failed:
+                raise Unavailable(f"this node is still catching up in shard {shard}")
 
     def _check_disk(self) -> None:
         """A stalled node falls behind, and its watches with it."""

@@ -81,8 +81,8 @@ class Abdication:
         """Nodes of the voters that have not persisted what the leader had at the last check."""
         term, index = self._marks.get(leader.group, (0, 0))
         if leader.raw.term == term:
-            progress = leader.raw.status().progress
-            yield from (leader.node_of.get(peer, "") for peer in leader.raw.voter_peers if progress[peer].match < index)
+            behind = (peer for peer in leader.raw.voter_peers if not leader.raw.has_stored(peer, index))
+            yield from (leader.node_of.get(peer, "") for peer in behind)
 
     def _unable_to_persist(self, leader: Replica, behind: Collection[str]) -> list[int]:
         absent = self._core.hibernation.absent(leader)

@@ -30,6 +30,7 @@ is_defragmenting {} {"busy":true}
 member_report {"name":"n","path":"/metrics"} {"report":"text"}
 relay {"address":"a:1","name":"pulse","arguments":{},"seconds":1.5} {"wall_ms":1}
 pulse {} {"wall_ms":1}
+lagging_voters {} {"shards":{"i":[2]}}
 census {} {"driver":"n"}
 etcd_urls {} {"urls":{"":["http://a:2"]}}
 add_replica {"shard":2,"node":"n"} {"shard":2,"added":"n"}

@@ -27,7 +27,7 @@ class Leader:
         access: Any = SimpleNamespace(led=node.host.led)
         self.driver = PlacementDriver(None, now=0.0)  # it has no reports
         placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver)
-        self.admin = PlacementAdmin(node.host, access)
+        self.admin = PlacementAdmin(node.host, access, None)
         self.admin.placement_service = placement_service
 
     async def do(self, operation: str, **arguments: Any) -> ShardReport:

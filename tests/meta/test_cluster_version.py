@@ -154,7 +154,7 @@ async def test_an_older_leader_is_asked_only_what_it_understands() -> None:
     known = SimpleNamespace(count=lambda: 1, learn=lambda names, certain: None)
     host: Any = SimpleNamespace(environment=environment, core=SimpleNamespace(replicas={}))
     node: Any = SimpleNamespace(known_keyspaces=known, at_leader=at_leader)
-    admin = PlacementAdmin(host, node)
+    admin = PlacementAdmin(host, node, None)
     answer = await admin.send_report("packed")
     assert (answer.full, answer.gone, answer.version) == (True, (), "")
     version.learn(__version__)

@@ -14,6 +14,7 @@ from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import VirtualLoop
 from kvstore.base.errors import Conflict, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
+from kvstore.host.driver import HostDriver
 from kvstore.operations import Get, Put, encode
 from kvstore.placement.driver import PlacementDriver
 from kvstore.testing.polling import until
@@ -403,6 +404,32 @@ async def test_can_stop_knows_of_a_failure_at_once(nodes, fault):
     assert await nodes.can_stop(other)
     getattr(nodes.cluster, fault)(failing)
     assert not await nodes.can_stop(other)
+
+
+@simulated_nodes()
+async def test_a_restarted_node_counts_only_once_it_has_caught_up(nodes, monkeypatch):
+    leader, on_messages = nodes.leader(), HostDriver.on_messages
+    late, other = nodes.but(leader)
+
+    def without_entries(host, node, messages):
+        if host.environment.config.name == late:
+            messages = [
+                one for one in messages if one.group != DEFAULT_SHARD or not getattr(one.message, "entries", ())
+            ]
+        on_messages(host, node, messages)
+
+    assert await nodes.cluster.stop(late)
+    await nodes.put(leader)
+    with monkeypatch.context() as slow_link:
+        slow_link.setattr(HostDriver, "on_messages", without_entries)
+        await nodes.cluster.start_until_it_serves(late, forget=None)
+        await asyncio.sleep(15)
+        assert await nodes.ready(late, partial=True)
+        assert not await nodes.ready(late)
+        assert [await nodes.can_stop(name) for name in (late, other)] == [True, False]
+    await asyncio.sleep(5)
+    assert await nodes.ready(late)
+    assert await nodes.can_stop(other)
 
 
 @pytest.mark.parametrize("unreported", ["shard", "node"])

@@ -43,7 +43,7 @@ class Standby:
     """What is known of the nodes at this moment, which the view may not reflect yet. All are node ids."""
 
     absent: Collection[str] = ()  # down, stopping, not answering, or with a stalled disk
-    unusable: Mapping[str, Collection[int]] = field(default_factory=dict)  # shards whose replica there cannot vote
+    unusable: Mapping[str, Collection[int]] = field(default_factory=dict)  # shards whose replica there cannot commit
     unheard: Mapping[str, Collection[str]] = field(default_factory=dict)  # the peers that each node does not hear
 
     def are_linked(self, one: str, other: str) -> bool:

@@ -1,0 +1,71 @@
+"""Finds the voters that answer their leader but lack committed entries, as after a restart.
+
+Such a voter cannot help to commit until it has caught up, which takes as long as the link needs for the missing data.
+A count of entries says little about that, so leaders watch whether it gets there within WAIT_SECONDS.
+
+Invariant: a voter is left out only if it has stored everything that its leader had committed when it was asked.
+Called by: admin/readiness, and admin/placement for `can_stop`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from kvstore.admin import calls
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import Invalid, KVError
+from kvstore.host.driver import HostDriver
+from kvstore.meta.member_status import Gossip
+
+WAIT_SECONDS = 1.0
+POLL_SECONDS = 0.05
+
+
+class CatchUp:
+    def __init__(self, host: HostDriver, peers: PeerClient, gossip: Gossip) -> None:
+        self._core = host.core
+        self._environment = host.environment
+        self._peers = peers
+        self._gossip = gossip
+        self.handlers = [calls.lagging_voters.handled_by(self._lagging_here)]
+
+    async def lagging(self) -> tuple[dict[str, set[int]], set[str]]:
+        """The shards in which each node is behind, and the live nodes that did not say. All are node ids."""
+        shards: dict[str, set[int]] = {}
+        silent: set[str] = set()
+
+        async def ask(node: str, address: str) -> None:
+            try:
+                is_own = node == self._environment.node
+                answer = await (self._lagging_here() if is_own else self._peers.admin(address, calls.lagging_voters()))
+            except Invalid:  # a release before 0.5.0
+                return
+            except KVError:
+                silent.add(node)
+                return
+            for voter, behind in answer.shards.items():
+                shards.setdefault(voter, set()).update(behind)
+
+        members = [view.member for view in self._gossip.members() if not view.member.is_gone]
+        await asyncio.gather(*(ask(one.node, one.address) for one in members))
+        return shards, silent
+
+    async def _lagging_here(self) -> calls.Lagging:
+        behind = [
+            (replica, peer, replica.raw.commit)
+            for replica in self._core.replicas.values()
+            if replica.is_leader
+            for peer in replica.raw.voter_peers
+            if not replica.raw.has_stored(peer, replica.raw.commit)
+        ]
+        is_alive = self._core.liveness.is_alive
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS * self._environment.config.timeout_scale):
+                while any(is_alive(replica.node_of.get(peer, "")) for replica, peer, _ in behind):
+                    await asyncio.sleep(POLL_SECONDS)
+                    behind = [(one, peer, index) for one, peer, index in behind if not one.raw.has_stored(peer, index)]
+        shards: dict[str, list[int]] = {}
+        for replica, peer, _ in behind:
+            shards.setdefault(replica.node_of.get(peer, ""), []).append(replica.group)
+        return calls.Lagging(shards)
