@@ -289,11 +289,11 @@ class Cluster:
         if context is not None:
             context.set_alpn_protocols(["h2"])
 
-        async def dial(protocol: asyncio.Protocol) -> None:
-            host, port = _parse(rng.choice(self.endpoints))[0], self._etcd_ports[keyspace]
+        async def dial(address: str, protocol: asyncio.Protocol) -> None:
+            host, port = _parse(address)[0], self._etcd_ports[keyspace]
             await asyncio.get_running_loop().create_connection(lambda: protocol, host, port, ssl=context)
 
-        return EtcdAccess(dial, self._access["token"].strip())
+        return EtcdAccess(lambda: self.endpoints, dial, rng, self._access["token"].strip())
 
     def crashed(self) -> list[str]:
         """Describe the nodes that exited unexpectedly, with their last log lines."""

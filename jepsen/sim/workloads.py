@@ -81,11 +81,10 @@ def lend(workload: Workload, cluster: SimCluster, rng: random.Random) -> None:
         workload.network = network
         workload.connect_sync = partial(sync_client.connect, network, cluster.addresses, SECONDS_MAX)
 
-    async def dial(protocol: asyncio.Protocol) -> None:
-        address = rng.choice(cluster.addresses)
+    async def dial(address: str, protocol: asyncio.Protocol) -> None:
         await connect(network, address, lambda host: host.accept_etcd.get(workload.etcd_keyspace), protocol)
 
-    workload.etcd = EtcdAccess(dial)
+    workload.etcd = EtcdAccess(lambda: cluster.addresses, dial, rng)
 
 
 SIMULATED: dict[str, Callable[[random.Random], Workload]] = {

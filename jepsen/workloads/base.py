@@ -84,7 +84,9 @@ class Connect(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class EtcdAccess:
-    dial: Callable[[asyncio.Protocol], Awaitable[None]]  # connects to a random node's listener; raises OSError
+    nodes: Callable[[], Sequence[str]]  # their client addresses
+    dial: Callable[[str, asyncio.Protocol], Awaitable[None]]  # connects to that node's listener; raises OSError
+    rng: random.Random  # picks a node
     token: str = ""
 
 

@@ -19,7 +19,7 @@ import orjson
 from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, results
 from jepsen.workloads.bulk import PARTS, RATE_LIMIT, Bulk
-from jepsen.workloads.bystanders_check import ETCD, HARMLESS_FAULTS, check_bystanders
+from jepsen.workloads.bystanders_check import HARMLESS_FAULTS, check_bystanders
 from jepsen.workloads.change_log import COMPACTED
 from jepsen.workloads.holder import ATTEMPT_SECONDS, RENEW_SECONDS, Holder
 from jepsen.workloads.lease_check import GONE, OK
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SHARED, LIMITED = "bystanders", "bystanders-limited"
+SHARED, LIMITED, ETCD = "bystanders", "bystanders-limited", "bystanders-etcd"
 PREFIX = "bystanders/"
 TICKED = f"{PREFIX}ticks"
 SHARES = {
@@ -66,12 +66,13 @@ class Bystanders(OverRest):
         self._tasks: list[asyncio.Task[None]] = []  # that the drain ends
 
     async def setup(self, client: Client) -> None:
-        from jepsen.workloads.etcd_client import EtcdClient, EtcdWatcher
+        from jepsen.workloads.etcd_client import EtcdClient, EtcdRenewer, EtcdWatcher
 
         await super().setup(client)
         etcd, quiet_etcd = EtcdClient(self.etcd), EtcdClient(self.etcd, ATTEMPT_SECONDS)
-        self.exits.callback(etcd.close)
-        self.exits.callback(quiet_etcd.close)
+        renewer = EtcdRenewer(self.etcd, ATTEMPT_SECONDS)
+        for close in (etcd.close, quiet_etcd.close, renewer.close):
+            self.exits.callback(close)
         await etcd.wait_ready(PATIENCE_SECONDS)
         for keyspace in (SHARED, LIMITED):
             await self._administer("PUT", f"/v1/keyspaces/{keyspace}", {})
@@ -85,7 +86,7 @@ class Bystanders(OverRest):
             await self._insist(observer.start)
             await self._start_holders(name, len(PARTS) if name == SHARED else 1)
         self._etcd, self._etcd_watcher = quiet_etcd, EtcdWatcher(quiet_etcd, PREFIX, 1, self.rng)
-        self._holders.append(Holder(ETCD, quiet_etcd.grant, quiet_etcd.renew, self.clock))
+        self._holders.append(Holder(ETCD, quiet_etcd.grant, renewer.renew, self.clock))
         self._tasks += map(self.in_background, [self._etcd_watcher.run(), *(one.run() for one in self._holders)])
         await self._administer("PATCH", f"/v1/keyspaces/{LIMITED}", {"rate_limit": RATE_LIMIT})
 

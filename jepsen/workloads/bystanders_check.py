@@ -8,7 +8,7 @@ The final `drain` returns [leases, watches, snapshots], with times in seconds re
 
 Invariant: an outage excuses no lost lease, since the holder is not charged for it (docs/leases.md). A loss is excused
     only if, for half the TTL, the holder was late or was kept from a leader that may have been working, or if the
-    lease may have used up its extensions. The etcd holder dials one random node, which any fault may have hit.
+    lease may have used up its extensions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ AFTERMATH_SECONDS = 5.0
 """After healing, nodes restart, elect leaders and are dialled again."""
 REPEATED_FAULTS = frozenset({"flapping", "kill-often"})
 """One injection interrupts a shard many times."""
-ETCD = "bystanders-etcd"
 
 
 class Fault(NamedTuple):
@@ -45,7 +44,7 @@ def check_bystanders(history: History) -> Iterator[Complaint]:
         faults = [_fault(one, origin_ns) for one in history.annotations if one.f not in HARMLESS_FAULTS]
         for keyspace, ttl, rows in leases:
             calls = [Call(*row) for row in rows]
-            if why := violation(ttl, calls) or _needless_loss(ttl, calls, faults, routed=keyspace != ETCD):
+            if why := violation(ttl, calls) or _needless_loss(ttl, calls, faults):
                 problems.append(f"a lease in {keyspace} {why}, at {origin_ns / 1e9 + calls[-1].received:.1f} s")
         may_compact = disk_was_full(history, drain)
         for keyspace, events, records, error in watches:
@@ -60,8 +59,7 @@ def check_bystanders(history: History) -> Iterator[Complaint]:
         yield from (Complaint(text, [drain]) for text in problems)
 
 
-def _needless_loss(ttl: float, calls: Sequence[Call], faults: Sequence[Fault], *, routed: bool) -> str | None:
-    """`routed`: the holder's client finds the leader itself."""
+def _needless_loss(ttl: float, calls: Sequence[Call], faults: Sequence[Fault]) -> str | None:
     if not (last := unanswered_renewals(ttl, calls)):
         return None
     renewed, *attempts = last
@@ -72,7 +70,7 @@ def _needless_loss(ttl: float, calls: Sequence[Call], faults: Sequence[Fault], *
     if sum(GRACES_MAX + 1 if one.name in REPEATED_FAULTS else 1 for one in nearby) > GRACES_MAX:
         return None
     cut_seconds = sum(max(0.0, min(end, one.end) - max(begin, one.begin)) for one in nearby if one.cuts_clients)
-    if cut_seconds > ttl / 2 or (nearby and not routed):
+    if cut_seconds > ttl / 2:
         return None
     names = ", ".join(one.name for one in nearby) or "none"
     return f"was lost although its holder kept renewing and no fault was in the way (faults nearby: {names})"

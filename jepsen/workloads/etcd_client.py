@@ -47,11 +47,12 @@ def _span(prefix: str) -> dict[str, bytes]:
 
 
 class EtcdClient:
-    """Each call uses an idle connection, or opens one to a random node. Methods raise KVError."""
+    """Each call uses an idle connection, or opens one to `node` or a random one. Methods raise KVError."""
 
-    def __init__(self, access: EtcdAccess, seconds: float = CALL_SECONDS) -> None:
+    def __init__(self, access: EtcdAccess, seconds: float = CALL_SECONDS, node: str = "") -> None:
         self._access = access
         self._seconds = seconds
+        self._node = node
         self._idle: list[GrpcChannel] = []
 
     def close(self) -> None:
@@ -98,10 +99,13 @@ class EtcdClient:
         channel = GrpcChannel(self._access.token)
         try:
             async with asyncio.timeout(self._seconds):
-                await self._access.dial(channel)
+                await self._access.dial(self._node or self._access.rng.choice(self._access.nodes()), channel)
         except OSError as error:
             channel.close()
             raise Unavailable(f"cannot connect: {error!r}", definite=True) from None
+        except asyncio.CancelledError:
+            channel.close()
+            raise
         if not channel.usable:
             raise Unavailable("the connection closed at once", definite=True)
         return channel
@@ -172,6 +176,38 @@ class EtcdClient:
 
     async def leases(self) -> int:
         return len((await self._ask("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)).leases)
+
+
+class EtcdRenewer:
+    """Sends each renewal to every node, so that it reaches the leader whenever a native client's could."""
+
+    def __init__(self, access: EtcdAccess, seconds: float) -> None:
+        self._access = access
+        self._seconds = seconds
+        self._clients: dict[str, EtcdClient] = {}  # by node
+
+    def close(self) -> None:
+        for client in self._clients.values():
+            client.close()
+
+    async def renew(self, lease: int) -> None:
+        """One node's word that the lease has ended outweighs the others' answers. Raises KVError."""
+        errors = await asyncio.gather(*(self._through(node, lease) for node in self._access.nodes()))
+        for kind in (LeaseNotFound,) if None in errors else (LeaseNotFound, Overloaded, Timeout, KVError):
+            for error in errors:
+                if isinstance(error, kind):
+                    raise error
+
+    async def _through(self, node: str, lease: int) -> KVError | None:
+        client = self._clients.setdefault(node, EtcdClient(self._access, self._seconds, node))
+        try:
+            async with asyncio.timeout(self._seconds):  # for dialling and asking together, or the holder would be late
+                await client.renew(lease)
+        except TimeoutError:
+            return Timeout("no response in time")
+        except KVError as error:
+            return error
+        return None
 
 
 class EtcdWatcher:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
+
 import pytest
 
-from jepsen.workloads.bystanders_check import ETCD
+from jepsen.sim.loop import simulated
+from jepsen.workloads.base import EtcdAccess
+from jepsen.workloads.bystanders import ETCD
+from kvstore.base.errors import KVError, LeaseNotFound, Overloaded, Timeout, Unavailable
 from tests.jepsen.test_workloads import judge
 
 DRAIN_SECONDS = 100
@@ -58,8 +64,8 @@ UNANSWERED = lease(*["unknown"] * 5, "gone")
         (UNANSWERED, ("partition-clients", 40, 52), "no fault was in the way"),
         (UNANSWERED, ("partition-halves", 40, 60, "n1>n2", "clients>n2", "clients>n3"), None),
         (UNANSWERED, ("partition-halves", 40, 60, "n1>n2", "clients>n1"), "no fault was in the way"),
-        ([ETCD, *UNANSWERED[1:]], ("kill", 40, 48), None),
-        ([ETCD, *UNANSWERED[1:]], ("kill", 30, 40), "no fault was in the way"),
+        ([ETCD, *UNANSWERED[1:]], ("kill", 40, 48), "faults nearby: kill"),
+        ([ETCD, *UNANSWERED[1:]], ("partition-clients", 51, 54), None),
         (lease("unknown", "gone", period=3), None, None),
         (lease(*["shed"] * 5, "gone"), ("kill", 40, 60), "refused as overloaded"),
         (lease("shed", *["unknown"] * 4, "gone"), ("partition-clients", 40, 60), None),
@@ -68,6 +74,36 @@ UNANSWERED = lease(*["unknown"] * 5, "gone")
 def test_leases(held, fault, complaint):
     lines = check(leases=[held], fault=fault)
     assert [complaint in line for line in lines] == ([] if complaint is None else [True])
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ((Unavailable, "silent", None), None),
+        ((None, LeaseNotFound, None), LeaseNotFound),
+        ((Unavailable, "silent", Overloaded), Overloaded),
+        ((Unavailable, "silent"), Timeout),
+        ((Unavailable,), Unavailable),
+    ],
+)
+@simulated
+async def test_the_etcd_holder_renews_through_every_node_and_is_never_late(monkeypatch, answers, expected):
+    from jepsen.workloads.etcd_client import EtcdClient, EtcdRenewer
+
+    async def renew(client, lease):
+        if (answer := answers[int(client._node)]) == "silent":
+            await asyncio.sleep(60)
+        elif answer:
+            raise answer("no")
+
+    monkeypatch.setattr(EtcdClient, "renew", renew)
+    renewer = EtcdRenewer(EtcdAccess(lambda: map(str, range(len(answers))), None, random.Random(1)), 2.0)
+    outcome = None
+    try:
+        await asyncio.wait_for(renewer.renew(7), 2.1)
+    except KVError as error:
+        outcome = type(error)
+    assert outcome is expected
 
 
 @pytest.mark.parametrize(
