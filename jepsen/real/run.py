@@ -1,7 +1,7 @@
 """Runs workloads and faults against a real cluster.
 
-The phases are setup, fault injection, healing, recovery, final reads, one write per shard, the demand for progress
-under permanent faults, and checking. Each workload has its own clients and history. Faults are recorded in every
+The phases are setup, fault injection, healing, recovery, the demand for progress under permanent faults, final reads,
+one write per shard, and checking. Each workload has its own clients and history. Faults are recorded in every
 history.
 
 Invariant: a run passes only if all histories are valid, the cluster recovers, no node exits unexpectedly and each shard
@@ -76,7 +76,7 @@ class Run:
         self._machine = Machine(self._cluster)
         self._attack = Attack(self._cluster, self._machine, random.Random(f"{options.seed} attack"))
         self._settings = keyspace_settings(self._workloads.values())
-        self._demand = Progress(random.Random(f"{options.seed} progress"))
+        self._demand = Progress(random.Random(f"{options.seed} progress"), self._workloads.values())
         self._judged = self._workloads | ({Progress.name: self._demand} if options.permanent else {})
         self._recorders = {name: self._recorder(name, one) for name, one in self._judged.items()}
         self._stopped = asyncio.Event()
@@ -100,9 +100,7 @@ class Run:
             nemeses = await asyncio.to_thread(self._nemeses, self._options.nemeses)
             lasting = await asyncio.to_thread(self._nemeses, self._options.permanent)
             async with self._cluster:
-                await self._attacked(nemeses)
-                if self._options.permanent:
-                    await self._demand_progress([one.name for one in lasting])
+                await self._attacked(nemeses, [one.name for one in lasting])
         except ClusterError as error:
             self._outcome.problems.append(str(error))
         except ExceptionGroup as group:
@@ -136,7 +134,7 @@ class Run:
 
     # -- the phases ------------------------------------------------------------------------------------------------
 
-    async def _attacked(self, nemeses: Sequence[Nemesis]) -> None:
+    async def _attacked(self, nemeses: Sequence[Nemesis], lasting: Sequence[str]) -> None:
         if self._settings:
             await self._cluster.configure_keyspace(self._settings)
         async with AsyncExitStack() as stack:
@@ -151,9 +149,7 @@ class Run:
                     await split_at(self._cluster, key)
             nemeses = [one for one in nemeses if not self._is_skipped(one, await one.store_lacks())]
             async with asyncio.TaskGroup() as group:
-                for name, workload in self._workloads.items():
-                    for _ in range(self._options.clients):
-                        group.create_task(self._client(workload, self._recorders[name]))
+                self._start_clients(group)
                 scheduler = self._scheduler(nemeses)
                 slots = [group.create_task(self._slot(scheduler)) for _ in range(scheduler.slots)]
                 progress = group.create_task(self._progress())
@@ -164,6 +160,8 @@ class Run:
             idle = [name for name in self._workloads if not self._recorders[name].changes()]
             self._outcome.problems += [f"{name} completed no write during the fault phase" for name in idle]
             await self._recover()
+            if self._options.permanent:
+                await self._demand_progress(lasting)
             for name, workload in self._workloads.items():
                 await self._final(workload, self._recorders[name])
             await self._cluster.wait_zero(LEFTOVER_GAUGES, seconds=LEFTOVER_SECONDS_MAX)
@@ -184,8 +182,14 @@ class Run:
         if keyspace := workload.etcd_keyspace:
             workload.etcd = cluster.etcd_access(keyspace, random.Random(f"{self._options.seed} dial {keyspace}"))
 
+    def _start_clients(self, group: asyncio.TaskGroup) -> None:
+        self._stopped.clear()
+        for name, workload in self._workloads.items():
+            for _ in range(self._options.clients):
+                group.create_task(self._client(workload, self._recorders[name]))
+
     async def _client(self, workload: Workload, recorder: Recorder) -> None:
-        """Run operations sequentially until the fault phase ends."""
+        """Run operations sequentially until their phase ends."""
         options = self._options
         process = recorder.process()
         pause = options.clients / (options.rate * workload.pace)
@@ -319,11 +323,14 @@ class Run:
 
         self._machine.correct_clocks()  # healthy nodes have the right time
         self._demand.connect, self._demand.clock = partial(cluster.client, timeout=CALL_SECONDS_MAX), time.monotonic
-        await self._demand.demand(self._recorders[Progress.name], cluster.names, faults, cluster.ask, inject)
-        for nemesis, process, began in reversed(active):
-            await nemesis.heal()
-            self._outcome.strikes[nemesis.name].seconds += time.monotonic() - began
-            self._tell(nemesis.name, begin=False, process=process)
+        async with asyncio.TaskGroup() as group:
+            self._start_clients(group)
+            await self._demand.demand(self._recorders, cluster.names, faults, cluster.ask, inject)
+            self._stopped.set()
+            for nemesis, process, began in reversed(active):
+                await nemesis.heal()
+                self._outcome.strikes[nemesis.name].seconds += time.monotonic() - began
+                self._tell(nemesis.name, begin=False, process=process)
         if not active:
             raise ClusterError("no permanent fault could be injected")
         await self._recover()

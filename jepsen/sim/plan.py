@@ -20,6 +20,8 @@ from jepsen.faults import permanent
 from jepsen.sim import swarm
 from jepsen.sim.swarm import Swarm
 from jepsen.workloads.base import Workload
+from jepsen.workloads.progress import JUDGED_SECONDS
+from jepsen.workloads.progress_check import SETTLE_SECONDS
 from jepsen.workloads.recorder import Op
 
 FORMAT = 1
@@ -30,6 +32,8 @@ LAST = -1
 """The client number of the final reads."""
 PERMANENT = -1
 """The slot of the progress phase's faults, whose `at` and `share` are those of `permanent.Permanent`."""
+PERMANENT_RATE_MAX = 20.0
+"""Operations per second in the progress phase, which lasts several times as long as the fault phase."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,7 @@ class Step:
     f: str
     key: Any
     value: Any
+    permanent: bool = False  # it belongs to the progress phase, from whose start `at` counts
 
     @property
     def op(self) -> Op:
@@ -134,7 +139,7 @@ class Plan:
     def until(self, seconds: float) -> Plan:
         return self.keeping(
             strikes=[one for one in self.strikes if one.at < seconds or one.slot == PERMANENT],
-            steps=[one for one in self.steps if one.at < seconds],
+            steps=[one for one in self.steps if one.at < seconds or one.permanent],
             seconds=seconds,
         )
 
@@ -202,6 +207,10 @@ def draw(
     for name in options.workloads:
         workload = workloads[name](random.Random(f"{options.seed} plan {name}"))
         steps += _steps(options, name, workload)
+        if lasting:
+            seconds, rate = lasting[-1].at + SETTLE_SECONDS + JUDGED_SECONDS, min(options.rate, PERMANENT_RATE_MAX)
+            phase = dataclasses.replace(options, fault_seconds=seconds, rate=rate)
+            steps += [dataclasses.replace(one, permanent=True) for one in _steps(phase, name, workload)]
         finals += [Step(0, name, LAST, options.fault_seconds, op.f, op.key, op.value) for op in workload.final()]
     return Plan(
         options,

@@ -2,7 +2,8 @@
 
 Invariant: a run passes only with valid histories and no unexpected exit, unhandled exception or invariant violation.
     The healed cluster must also complete the final operations within PROGRESS_SECONDS_MAX, accept a write in each
-    shard, converge, and stop without leaking a task. A plan with permanent faults also demands progress under them.
+    shard, converge, and stop without leaking a task. A plan with permanent faults also demands progress under them,
+    before the final operations and while the workloads go on.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import io
 import logging
 import random
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -120,14 +121,14 @@ class Simulation:
         self._workloads: dict[str, Workload] = {
             name: SIMULATED[name](plan.rng(f"workload {name}")) for name in swarm.workloads
         }
-        self._progress = Progress(plan.rng("progress"))
+        self._progress = Progress(plan.rng("progress"), self._workloads.values())
         self._judged = self._workloads | ({Progress.name: self._progress} if swarm.permanent else {})
         self._files = {name: io.BytesIO() for name in self._judged}
         self._settings = keyspace_settings(self._workloads.values())
         self._recorders = {name: self._recorder(name, one) for name, one in self._judged.items()}
         self._problems: list[tuple[str, str]] = []  # kind, text
         self._stop = asyncio.Event()
-        self._began = 0.0  # loop time at the start of the fault phase
+        self._began = 0.0  # loop time at the start of the fault phase, and later of the progress phase
         self._faults: dict[str, int] = {}
         self._invariants: InvariantChecker | None = None
 
@@ -187,8 +188,6 @@ class Simulation:
             await self._run_workloads(cluster, invariants, exits)
         await until(partial(leftover, cluster), seconds=PROGRESS_SECONDS_MAX)
         await self._write_to_each_shard(cluster)
-        if self._swarm.permanent:
-            await self._demand_progress(cluster)
         invariants.check()
         await at_the_end(cluster, invariants)
         cluster.check()
@@ -213,27 +212,36 @@ class Simulation:
         assert cluster.network.raft.fair, "a slow or lossy link was not healed"
         cluster.start(*cluster.names)
         await cluster.wait_started()
+        if self._swarm.permanent:
+            await self._demand_progress(cluster, invariants)
         for name, workload in self._workloads.items():
             lend(workload, cluster, self._plan.rng(f"dial {name} {LAST}"))
             await self._final(cluster, workload, self._recorders[name])
 
     async def _attack(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
-        loop = asyncio.get_running_loop()
-        self._began = loop.time()
         attack = Attack(cluster)
         slots: dict[int, list[Injection]] = {}
         for injection in self._plan.strikes:
             if injection.slot != PERMANENT:
                 slots.setdefault(injection.slot, []).append(injection)
+        async with self._load(cluster, invariants, permanent=False) as tasks:
+            tasks += [self._loop.create_task(self._slot(attack, injections)) for injections in slots.values()]
+            await self._until_over(cluster)
+
+    @contextlib.asynccontextmanager
+    async def _load(
+        self, cluster: SimCluster, invariants: InvariantChecker, *, permanent: bool
+    ) -> AsyncIterator[list[asyncio.Task[None]]]:
+        """Run a phase's clients during the block. Then wait for them, and for the tasks that the block has added."""
+        self._began = self._loop.time()
+        self._stop.clear()
         clients: dict[tuple[str, int], list[Step]] = {}
         for step in self._plan.steps:
-            clients.setdefault((step.workload, step.client), []).append(step)
-        tasks = [
-            loop.create_task(self._client(cluster, name, number, steps)) for (name, number), steps in clients.items()
-        ]
-        tasks += [loop.create_task(self._slot(attack, injections)) for injections in slots.values()]
+            if step.permanent == permanent:
+                clients.setdefault((step.workload, step.client), []).append(step)
+        tasks = [self._loop.create_task(self._client(cluster, *who, steps)) for who, steps in clients.items()]
         try:
-            await self._until_over(cluster)
+            yield tasks
             self._stop.set()
             invariants.check()
             cluster.check()
@@ -265,10 +273,12 @@ class Simulation:
             raise SimulationError(f"{len(late)} clients or faults did not finish")
 
     async def _client(self, cluster: SimCluster, name: str, number: int, steps: Sequence[Step]) -> None:
-        """Run operations sequentially until the fault phase ends."""
+        """Run operations sequentially until their phase ends."""
         workload, recorder = self._workloads[name], self._recorders[name]
         process = recorder.process()
-        async with cluster.client(self._plan.rng(f"client {name} {number}"), timeout=CALL_SECONDS_MAX) as client:
+        # The generator also draws session ids, which a client of the other phase must not repeat.
+        rng = self._plan.rng(f"client {name} {number}{' permanent' if steps[0].permanent else ''}")
+        async with cluster.client(rng, timeout=CALL_SECONDS_MAX) as client:
             for step in steps:
                 await self._until(step.at)
                 if self._stop.is_set():
@@ -306,11 +316,11 @@ class Simulation:
             recorder.fault(process, injection.fault, begin=begin, value=value, ago_ns=round(seconds_ago * 1e9))
 
     async def _until(self, at: float) -> None:
-        """Wait until this many seconds into the fault phase."""
+        """Wait until this many seconds into the phase."""
         await self._pause(self._began + at - self._loop.time())
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep, waking early if the fault phase ends."""
+        """Sleep, waking early if the phase ends."""
         if seconds <= 0:
             return
         try:
@@ -347,7 +357,7 @@ class Simulation:
                             f"the shard of {keyspace} starting at {start!r} accepts no writes after recovery: {error}"
                         ) from None
 
-    async def _demand_progress(self, cluster: SimCluster) -> None:
+    async def _demand_progress(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
         """Leave the permanent faults on a minority for as long as `Progress` probes the cluster, then heal them."""
         injections = [one for one in self._plan.strikes if one.slot == PERMANENT]
         attack, http, active = Attack(cluster), KeepAliveClient(cluster.network), list[tuple[Fault, Injection]]()
@@ -377,10 +387,13 @@ class Simulation:
         progress.connect = partial(cluster.client, self._plan.rng("connect progress"), timeout=CALL_SECONDS_MAX)
         progress.clock = self._loop.time
         faults = [Permanent(one.fault, one.at, one.share) for one in injections]
-        await progress.demand(self._recorders[progress.name], cluster.names, faults, ask, inject)
-        for fault, injection in reversed(active):
-            await fault.heal()
-            self._tell(injection, begin=False)
+        for name, workload in self._workloads.items():
+            lend(workload, cluster, self._plan.rng(f"dial {name} permanent"))
+        async with self._load(cluster, invariants, permanent=True):
+            await progress.demand(self._recorders, cluster.names, faults, ask, inject)
+            for fault, injection in reversed(active):
+                await fault.heal()
+                self._tell(injection, begin=False)
         await cluster.wait_started()
 
     def _judge(self, histories: dict[str, bytes]) -> list[str]:

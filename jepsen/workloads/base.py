@@ -104,6 +104,8 @@ class Workload:
     """Multiplies the length of a simulation's fault phase."""
     keyspaces: Sequence[str] = ()
     """The keyspaces that it uses instead of `default`. No other workload uses them."""
+    limited_keyspaces: Sequence[str] = ()
+    """Those of `keyspaces` whose rate limit it exhausts, so that they may refuse any other caller."""
     etcd_keyspace = ""
     """The one of `keyspaces` for which the nodes get an etcd listener."""
     harmless_faults: frozenset[str] = frozenset()

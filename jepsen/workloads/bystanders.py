@@ -53,6 +53,7 @@ class Bystanders(OverRest):
     name = "bystanders"
     promise = "free of harm to lease holders, watchers and snapshots"
     keyspaces = (SHARED, LIMITED, ETCD)
+    limited_keyspaces = (LIMITED,)
     etcd_keyspace = ETCD
     administers = True
     harmless_faults = HARMLESS_FAULTS

@@ -1,7 +1,7 @@
 """Probes a cluster while a minority has permanent faults. progress_check.py states what is demanded of the answers.
 
-The runners start it after the workloads' final reads, since it overwrites the first key of each shard.
-
+Invariant: a probe changes no key, since the workloads run beside it. Its write is a compare-and-set that fails, which
+           takes the same way through the log as one that succeeds.
 Invariant: a REST probe goes to one node, and is retried only there.
 Invariant: every renewal is sent to all healthy nodes, so no fault excuses a lease that is lost.
 """
@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
+from operator import sub
 from typing import Any, Protocol
 from urllib.parse import quote
 
@@ -23,7 +24,7 @@ from jepsen.workloads.base import Judgement, Workload, results
 from jepsen.workloads.holder import ATTEMPT_SECONDS, Holder
 from jepsen.workloads.progress_check import CLIENT, SERVE_SECONDS, SETTLE_SECONDS, Probes, Shard
 from jepsen.workloads.recorder import Answer, Op, Recorder
-from kvstore.base.errors import KVError, LeaseNotFound, Timeout
+from kvstore.base.errors import Conflict, KVError, LeaseNotFound, Timeout
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client
 from kvstore.operations.leases import home_key
@@ -37,7 +38,9 @@ SERVE_PAUSE_SECONDS = 1.5
 RETRY_SECONDS = 0.25
 LEASES = 3
 SYSTEM = "_system"
-VALUE = {"progress": 1}
+NEVER = "never-stored"
+REQUESTS = {"PUT": (f"?expect={NEVER}", {"progress": 1}, "CONFLICT"), "GET": ("", None, "NOT_FOUND")}
+"""The query, the body, and the code of the right answer."""
 
 
 class Ask(Protocol):
@@ -53,18 +56,25 @@ class Progress(Workload):
     name = "progress"
     promise = "served while a minority is sick"
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, beside: Iterable[Workload] = ()) -> None:
         super().__init__(rng)
+        self._spared = {SYSTEM, *(name for one in beside for name in one.limited_keyspaces)}  # keyspaces
         self._healthy: Sequence[str] = ()
         self._rows: list[Row] = []  # the shards, as the healthy nodes last described them
         self._clients: dict[str, Client] = {}  # by keyspace
         self._over = False
 
     async def demand(
-        self, recorder: Recorder, nodes: Sequence[str], faults: Sequence[permanent.Permanent], ask: Ask, inject: Inject
+        self,
+        recorders: Mapping[str, Recorder],
+        nodes: Sequence[str],
+        faults: Sequence[permanent.Permanent],
+        ask: Ask,
+        inject: Inject,
     ) -> None:
-        """Inject the faults and record the probes. The caller heals the faults afterwards."""
-        self._recorder, self._ask, self._healthy = recorder, ask, nodes
+        """Inject the faults and record the probes. The caller runs the other workloads of `recorders` meanwhile, and
+        heals the faults afterwards."""
+        self._recorder, self._ask, self._healthy = recorders[self.name], ask, nodes
         await self._wait(self._knows_shards)
         minority = permanent.minority(self.rng, nodes, [row["leader"] for row in self._rows if row["leader"] in nodes])
         sick = [one.node(minority) for one in faults]
@@ -101,9 +111,18 @@ class Progress(Workload):
                 for name in (*nodes, CLIENT):
                     group.create_task(self._repeat(partial(self._probe, name), SERVE_PAUSE_SECONDS))
                 await self._record(Op("inject"), inject_all)
-                await asyncio.sleep(SETTLE_SECONDS + JUDGED_SECONDS)
+                await asyncio.sleep(SETTLE_SECONDS)
+                await self._record(Op("work"), partial(self._count_work, recorders))
                 self._over = True
             await self._record(Op("drain"), drain)
+
+    async def _count_work(self, recorders: Mapping[str, Recorder]) -> Answer:
+        def count(recorder: Recorder) -> tuple[int, int]:
+            return recorder.changes(), recorder.changes(("fail", "info"))
+
+        before = {name: count(one) for name, one in recorders.items() if name != self.name}
+        await asyncio.sleep(JUDGED_SECONDS)
+        return [[name, *map(sub, count(recorders[name]), counted)] for name, counted in before.items()]
 
     async def _wait(self, done: Callable[[], Awaitable[bool]]) -> None:
         """The checker reports what is still missing after the wait."""
@@ -142,7 +161,7 @@ class Progress(Workload):
         return int(max(rows, key=lambda row: bound(row, "start"))["id"]) if rows else 0
 
     def _demanded(self) -> list[Row]:
-        return [row for row in self._rows if row["keyspace"] != SYSTEM and self._has_majority(row)]
+        return [row for row in self._rows if row["keyspace"] not in self._spared and self._has_majority(row)]
 
     # -- probes; each returns None, or what went wrong
 
@@ -165,7 +184,8 @@ class Progress(Workload):
         await asyncio.gather(*(self._record(*probe) for probe in probes))
 
     async def _serve(self, name: str, row: Row) -> str | None:
-        keyspace, key = row["keyspace"], bound(row, "start") or b"\0"
+        """The key is absent. A node that does not know the keyspace says NOT_FOUND too, but fails the write."""
+        keyspace, key = row["keyspace"], bound(row, "start") + b"\0"
         for method, what in (("PUT", "a write"), ("GET", "a read")):
             deadline, refusal = self.clock() + SERVE_SECONDS, None
             while (seconds := deadline - self.clock()) > 0:
@@ -179,13 +199,19 @@ class Progress(Workload):
 
     async def _attempt(self, name: str, method: str, keyspace: str, key: bytes, seconds: float) -> str | None:
         if name != CLIENT:
-            path, body = f"/v1/kv/{keyspace}/{quote(key, safe='')}", VALUE if method == "PUT" else None
-            return _problem(*await self._ask(name, path, method=method, body=body, seconds=seconds))
+            query, body, expected = REQUESTS[method]
+            path = f"/v1/kv/{keyspace}/{quote(key, safe='')}{query}"
+            status, answer = await self._ask(name, path, method=method, body=body, seconds=seconds)
+            return None if status and answer.get("code") == expected else _problem(status, answer)
         try:
             if keyspace not in self._clients:
                 self._clients[keyspace] = await self.exits.enter_async_context(self.connect(keyspace=keyspace))
             client = self._clients[keyspace]
-            await (client.put(key, b"0", timeout=seconds) if method == "PUT" else client.get(key, timeout=seconds))
+            if method == "PUT":
+                with suppress(Conflict):
+                    await client.cas(key, b"0", expected=NEVER, timeout=seconds)
+            else:
+                await client.get(key, timeout=seconds)
         except KVError as error:
             return f"{error.code.name}: {error.message}"
         return None

@@ -4,6 +4,7 @@
     layout  returns a `Shard` for each shard; none if a healthy node did not answer
     ready   asks the node `key` for readiness, and returns None or the refusal
     serve   writes and reads the shard `value` through the node `key` or the CLIENT, and returns None or the failure
+    work    spans the judged period, and returns [[workload, changes that succeeded in it, others], ...]
     drain   returns [[home shard, ttl, calls], ...], with calls as in lease_check.py, relative to its own
 
 From SETTLE_SECONDS after the last fault, for each shard that has most of its voters on healthy nodes:
@@ -13,7 +14,7 @@ From SETTLE_SECONDS after the last fault, for each shard that has most of its vo
 - no healthy node stays unready for SERVE_SECONDS;
 - no node with an UNFIT fault stays its leader for LEAD_SECONDS.
 
-Its leases survive from the first fault on.
+Its leases survive from the first fault on. If every shard has such a majority, each workload also changes data.
 
 Invariant: a history without probes of the judged period fails.
 """
@@ -37,6 +38,8 @@ SETTLE_SECONDS = 2 * LEAD_SECONDS
 """Also covers the wait for the next flush, which reveals a stalled state file, and an election."""
 SERVE_SECONDS = 5.0
 """REST's default deadline."""
+ATTEMPTS_MIN = 10
+"""Fewer changes, as in a shrunk plan, may all fail for their own reasons."""
 UNFIT = frozenset({"stall-log", "stall-state", "disk-full", "clock"})
 """A leader with one of these may serve the probes, and do its harm only under load or later."""
 
@@ -58,7 +61,8 @@ class Probes:
 
     def complaints(self) -> Iterator[Complaint]:
         faults = "; ".join(f"{fault} on {node} {orjson.dumps(what).decode()}" for fault, node, what in self._faults)
-        for one in (*self._unobserved(), *self._unserved(), *self._unready(), *self._unfit(), *self._lost_leases()):
+        checks = self._unobserved, self._unserved, self._unready, self._unfit, self._lost_leases, self._stuck_work
+        for one in (one for check in checks for one in check()):
             yield Complaint(f"{one.text}. Permanent faults: {faults or 'none'}", one.operations)
 
     def numbers(self) -> dict[str, object]:
@@ -67,6 +71,7 @@ class Probes:
         return {
             "served": len(served),
             "served_by_sick": sum(one.key not in (*self._healthy, CLIENT) for one in served),
+            "workload_changes": sum(done for _, rows in results(self._history, "work") for _, done, _ in rows),
             "last_failure_seconds": round(max([0.0, *failed]), 1),
         }
 
@@ -143,6 +148,13 @@ class Probes:
                 if why:
                     last = f"its last renewal was at {renewed - self._injected:+.1f} s"
                     yield Complaint(f"a lease in shard {shard} {why}; {last}", [drain])
+
+    def _stuck_work(self) -> Iterator[Complaint]:
+        if all(one.has_majority for _, shards in self._layouts for one in shards):
+            for work, rows in results(self._history, "work"):
+                for name, done, failed in rows:
+                    if not done and failed >= ATTEMPTS_MIN:
+                        yield Complaint(f"all {failed} changes of the workload {name} failed", [work])
 
     def _when(self, one: Operation) -> str:
         return f"{_begin(one) - self._injected:.0f} s after the last fault"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -85,9 +85,9 @@ class Recorder:
         self.counts[op.f, kind] += 1
         return self.process() if kind == "info" else process
 
-    def changes(self) -> int:
-        """How many have been done so far."""
-        return sum(count for (f, kind), count in self.counts.items() if kind == "ok" and f not in READS)
+    def changes(self, outcomes: Container[str] = ("ok",)) -> int:
+        """How many have ended so far with one of these outcomes."""
+        return sum(count for (f, kind), count in self.counts.items() if kind in outcomes and f not in READS)
 
     def fault(self, nemesis: str, f: str, *, begin: bool, value: object = None, ago_ns: int = 0) -> None:
         """Record the start or end of a fault. `ago_ns` backdates a start whose details were not yet known."""

@@ -75,6 +75,14 @@ def test_service_and_readiness(probes, complaint):
     expect(check(*probes), complaint)
 
 
+@pytest.mark.parametrize(
+    ("done", "others", "majority", "complaint"),
+    [(0, 10, True, "all 10 changes of the workload lock"), (1, 99, True, None), (0, 9, True, None), (0, 99, False, None)],
+)
+def test_workloads(done, others, majority, complaint):
+    expect(check(("work", None, 20, END, [["lock", done, others]]), majority=majority), complaint)
+
+
 def test_a_phase_that_never_ran_is_no_pass():
     assert Progress(random.Random(1)).judge(history()).valid is None
 

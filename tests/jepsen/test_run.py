@@ -111,6 +111,7 @@ def test_a_majority_serves_beside_a_node_that_stays_down(tmp_path: Path) -> None
     assert "--permanent kill,pause,partition-one" in verdict["command"]
     assert max(one["seconds"] for one in verdict["strikes"].values()) >= 40
     assert verdict["workloads"]["progress"]["served"] >= 3
+    assert verdict["workloads"]["progress"]["workload_changes"] > 0
     assert (tmp_path / "out" / "progress.html").exists()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -19,6 +20,7 @@ from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import run_plan
 from jepsen.sim.wire import SimForwarder
 from jepsen.workloads import progress
+from kvstore.client import Client
 from tests.jepsen.test_sim_faults import flushed, in_cluster, write
 from tests.jepsen.test_sim_shrink import result_of
 from tests.jepsen.test_simulate import run_briefly
@@ -81,21 +83,41 @@ def test_permanent_faults_leave_the_rest_of_a_plan_alone_and_shrink_with_it():
     plain = plan_of(1, ("register",), ("kill", "split"))
     plan = plan_of(1, ("register",), ("kill", "split"), catalogue.permanent("sim"))
     lasting = [one for one in plan.strikes if one.slot == PERMANENT]
-    assert (plan.strikes, plan.steps) == ((*plain.strikes, *lasting), plain.steps)
+    later = [one for one in plan.steps if one.permanent]
+    assert (plan.strikes, plan.steps) == ((*plain.strikes, *lasting), (*plain.steps, *later))
+    assert later[-1].at > lasting[-1].at + 39
     assert Plan.decode(plan.encode()) == plan
-    needed = lasting[-1]
-    shrunk = Shrinker(result_of(plan, fails=True), lambda one: result_of(one, fails=needed in one.strikes)).shrink()
-    assert shrunk.result.plan.strikes == (needed,)
+    fault, step = lasting[-1], later[-1]
+    shrunk = Shrinker(
+        result_of(plan, fails=True), lambda one: result_of(one, fails=fault in one.strikes and step in one.steps)
+    ).shrink()
+    assert (shrunk.result.plan.strikes, shrunk.result.plan.steps) == ((fault,), (step,))
     assert shrunk.result.plan.seconds < 1.0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "nodes"), [("kill", 3), ("pause", 5), ("partition-one", 3), ("stall-log", 3)])
-def test_a_majority_serves_beside_a_failed_minority(fault, nodes):
-    result = run_briefly(1, ("register",), ("kill",), permanent=(fault,), nodes=nodes, **QUIET)
+@pytest.mark.parametrize(
+    ("fault", "nodes", "workload"),
+    [("kill", 3, "txn-bank"), ("pause", 5, "register"), ("partition-one", 3, "watch"), ("stall-log", 3, "lock")],
+)
+def test_a_majority_serves_beside_a_failed_minority(fault, nodes, workload):
+    result = run_briefly(1, (workload,), ("kill",), permanent=(fault,), nodes=nodes, **QUIET)
     assert result.valid is True, result.problems
     assert result.faults[fault]
     assert result.histories["progress"].count(b'"ok","f":"serve"') > 50
+    assert re.search(rf'"f":"work".*\[\["{workload}",[1-9]'.encode(), result.histories["progress"])
+
+
+@pytest.mark.slow
+def test_a_wrong_answer_under_a_permanent_fault_fails_the_workload(monkeypatch):
+    count_work = progress.Progress._count_work
+
+    async def while_reads_find_nothing(self, recorders):
+        with mock.patch.object(Client, "get", mock.AsyncMock(return_value=None)):
+            return await count_work(self, recorders)
+
+    monkeypatch.setattr(progress.Progress, "_count_work", while_reads_find_nothing)
+    assert run_briefly(1, ("lock",), (), permanent=("pause",), **QUIET).kinds == {"history"}
 
 
 @pytest.mark.slow
