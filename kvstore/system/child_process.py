@@ -73,16 +73,20 @@ def signal_child(process: asyncio.subprocess.Process, number: signal.Signals) ->
 
 
 def activity(pid: int) -> tuple[bool, int]:
-    """Whether one of its threads has or awaits a CPU, and how many pages it has read in. Only Linux tells."""
+    """Whether one of its threads has or awaits a CPU, and a number that grows with its disk I/O. Only Linux tells."""
 
     def fields(folder: Path) -> list[bytes]:
         return (folder / "stat").read_bytes().rpartition(b")")[2].split()
 
     try:
         folder = Path(f"/proc/{pid}")
-        return any(fields(thread)[0] == b"R" for thread in (folder / "task").iterdir()), int(fields(folder)[9])
+        runs, io = any(fields(thread)[0] == b"R" for thread in (folder / "task").iterdir()), int(fields(folder)[9])
     except (OSError, IndexError):
         return False, 0
+    with contextlib.suppress(OSError):  # not every kernel counts bytes, but all count the pages that were read in
+        lines = (folder / "io").read_text().splitlines()
+        io += sum(int(line.split()[1]) for line in lines if line.startswith(("read_bytes", "write_bytes")))
+    return runs, io
 
 
 def describe_exit(exit_code: int) -> str:

@@ -20,8 +20,16 @@ from jepsen.sim.loop import simulated
 from kvstore.base.config import NodeConfig
 from kvstore.base.limits import GIB
 from kvstore.cli.server import host_directory
-from kvstore.cli.server.host_link import DUMP_SIGNAL, SERVING, STOPPING
-from kvstore.cli.server.supervisor import HUNG_LOOKS, STABLE_SECONDS, STOP_SECONDS, Child, Supervisor, size_warnings
+from kvstore.cli.server.host_link import DUMP_SIGNAL, SERVING, STARTING, STOPPING
+from kvstore.cli.server.supervisor import (
+    HUNG_LOOKS,
+    HUNG_START_LOOKS,
+    STABLE_SECONDS,
+    STOP_SECONDS,
+    Child,
+    Supervisor,
+    size_warnings,
+)
 from kvstore.client import Client
 from kvstore.storage.directory import holder
 from kvstore.system.child_process import activity, environment, tie_to_parent
@@ -145,21 +153,57 @@ async def test_a_node_that_does_not_stop_is_killed(tmp_path, requests, seconds):
 
 @simulated
 async def test_only_a_node_that_hangs_is_killed(tmp_path, caplog):
-    hung, *spared = nodes = [FakeNode(tmp_path / name) for name in "abcdef"]
-    _starting, stopping, starved, paging, healthy = spared
+    hung, *spared = nodes = [FakeNode(tmp_path / name) for name in "abcd"]
+    starved, paging, healthy = spared
     pages = count()
     starved.activity, paging.activity = lambda: (True, 0), lambda: (False, next(pages))
     supervisor, running = supervising(*nodes)
     await asyncio.sleep(0.5)
     for node in (hung, starved, paging):
         node.stdout.feed_data(SERVING)
-    stopping.stdout.feed_data(b"x" * 100_000 + b"\n" + SERVING + STOPPING)
-    for _ in range(20):
-        healthy.stdout.feed_data(SERVING)
+    for _ in range(10):
+        healthy.stdout.feed_data(b"x" * 100_000 + b"\n" + SERVING)
         await asyncio.sleep(HUNG_LOOKS - 2)
     assert (hung.signals, hung.child.restarts, len(hung.starts)) == ([DUMP_SIGNAL, signal.SIGKILL], {"hung": 1}, 2)
     assert [record.stacks for record in caplog.records if "hangs" in record.message] == ["File stuck.py"]
-    assert [node.signals for node in spared] == [[]] * 5
+    assert [node.signals for node in spared] == [[]] * 3
+    supervisor.request_stop()
+    assert await running == 0
+
+
+@pytest.mark.parametrize(
+    ("said", "phase", "looks"),
+    [
+        (b"", "starting", HUNG_START_LOOKS),
+        (SERVING + STOPPING + STARTING, "starting", HUNG_START_LOOKS),
+        (SERVING + STOPPING, "stopping", HUNG_LOOKS),
+    ],
+)
+@simulated
+async def test_a_node_that_hangs_while_it_starts_or_stops_is_restarted(tmp_path, caplog, said, phase, looks):
+    node = FakeNode(tmp_path / "a")
+    supervisor, running = supervising(node)
+    await asyncio.sleep(0.5)
+    node.stdout.feed_data(said)
+    await asyncio.sleep(looks - 1)
+    assert node.signals == []
+    await asyncio.sleep(5)
+    assert (node.signals, node.child.restarts, len(node.starts)) == ([DUMP_SIGNAL, signal.SIGKILL], {"hung": 1}, 2)
+    assert f"killing a: it hangs while {phase}" in caplog.text
+    supervisor.request_stop()
+    assert await running == 0
+
+
+@simulated
+async def test_a_slow_start_goes_on(tmp_path):
+    replaying, migrating, joining = nodes = [FakeNode(tmp_path / name) for name in "abc"]
+    looks = count()
+    replaying.activity, migrating.activity = lambda: (True, 0), lambda: (False, next(looks) // (HUNG_START_LOOKS - 2))
+    supervisor, running = supervising(*nodes)
+    for _ in range(5):
+        await asyncio.sleep(HUNG_START_LOOKS - 2)
+        joining.stdout.feed_data(STARTING)
+    assert [(node.signals, node.child.serves) for node in nodes] == [([], False)] * 3
     supervisor.request_stop()
     assert await running == 0
 
@@ -169,7 +213,7 @@ async def test_a_pause_of_the_machine_kills_nobody(tmp_path, monkeypatch):
     supervisor, running = supervising(node)
     await until(lambda: node.starts)
     node.stdout.feed_data(SERVING)
-    await until(lambda: node.child.silent_looks)
+    await until(lambda: node.child.serves and node.child.silent_looks)
     before, now = node.child.silent_looks, loop.time
     monkeypatch.setattr(loop, "time", lambda: now() + 3_600)
     await until(lambda: node.child.silent_looks > before)
@@ -322,18 +366,29 @@ async def test_three_hosts_keep_writing_through_a_dead_node_a_dead_host_and_a_dr
 
 
 HANG_ON_SIGNAL = """
-import signal, time
+import asyncio, os, signal, sys, time
 from kvstore.cli.server import supervisor
-supervisor.HUNG_LOOKS = 5
+from kvstore.node import Node
+supervisor.HUNG_LOOKS = supervisor.HUNG_START_LOOKS = 5
 def deadlock(*_):
     time.sleep(600)
 signal.signal(signal.SIGUSR2, deadlock)
+async def start(self, start=Node.start):
+    if os.path.exists("hang"):
+        os.remove("hang")
+        deadlock()
+    if "a.2" in sys.argv and os.path.exists("wait"):
+        os.remove("wait")
+        await asyncio.sleep(8)
+    await start(self)
+Node.start = start
 """
 
 
 @pytest.mark.slow
 async def test_a_real_node_that_hangs_leaves_its_stack_and_is_counted(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HANG_ON_SIGNAL)
+    (tmp_path / "wait").touch()
     port, log = two_free_ports(), tmp_path / "log"
     flags = f"--name a --data a --listen 127.0.0.1:{port} --processes 2 --reserve-bytes 0 --log-format json".split()
 
@@ -358,10 +413,12 @@ async def test_a_real_node_that_hangs_leaves_its_stack_and_is_counted(tmp_path):
     try:
         up, restarts = 'kvstore_host_node_up{child="a.2"} 1.0', 'kvstore_host_restarts_total{child="a.2",reason="hung"}'
         await exports(up, f"{restarts} 0.0")
+        (tmp_path / "hang").touch()
         os.kill(holder(tmp_path / "a" / "node-2"), signal.SIGUSR2)
-        await exports(up, f"{restarts} 1.0")
+        await exports(up, f"{restarts} 2.0")
     finally:
         host.terminate()
         await host.wait()
-    (stacks,) = [one["stacks"] for one in map(json.loads, log.read_text().splitlines()) if "stacks" in one]
-    assert " in deadlock" in stacks
+    kills = [one for one in map(json.loads, log.read_text().splitlines()) if "stacks" in one]
+    assert [one["message"].split()[-1] for one in kills] == ["serving", "starting"]
+    assert all(" in deadlock" in one["stacks"] for one in kills)

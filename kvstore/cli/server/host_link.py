@@ -1,6 +1,6 @@
 """A supervised node's end of the two pipes to its supervisor.
 
-On stdout, the node's event loop writes a line every second while it serves, and its stacks when it gets DUMP_SIGNAL.
+On stdout, the node's event loop writes a line every second while it starts or serves. Its stacks follow DUMP_SIGNAL.
 On stdin, the supervisor sends the host's metrics as lines of JSON. Every node exports them, so the supervisor needs no
 port, certificate or token of its own.
 
@@ -24,9 +24,10 @@ from kvstore.base.errors import KVError
 if TYPE_CHECKING:
     from kvstore.node import Node
 
+STARTING = b"starting\n"
 SERVING = b"serving\n"
 REGISTERED = b"registered\n"  # serving, and the member records hold the node's labels
-STOPPING = b"stopping\n"  # no line is due until it serves again
+STOPPING = b"stopping\n"  # no line is due until it starts again
 BEAT_SECONDS = 1.0
 REGISTER_SECONDS = 0.2
 DUMP_SIGNAL = signal.SIGUSR1
@@ -46,10 +47,27 @@ def follow_parent() -> None:
     os._exit(1)
 
 
-async def attend(node: Node) -> None:
-    """Register the node and show that its event loop turns, until cancelled."""
+async def start(node: Node) -> None:
+    """Start the node, and show that its event loop turns while it waits for its cluster."""
     os.set_blocking(_STDOUT, False)
     faulthandler.register(DUMP_SIGNAL, _STDOUT)
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def beat() -> None:
+        nonlocal timer
+        _say(STARTING)
+        timer = loop.call_later(BEAT_SECONDS, beat)
+
+    beat()
+    try:
+        await node.start()
+    finally:
+        timer.cancel()
+
+
+async def attend(node: Node) -> None:
+    """Register the started node and show that its event loop turns, until cancelled."""
     for name in (NODE_UP, RESTARTS):
         node.metrics.add_gauge(name, partial(_report.__getitem__, name))
     try:

@@ -187,10 +187,10 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
 
 async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], *, supervised: bool) -> None:
     """Run the node until it has stopped, on request or because a file is damaged."""
-    from kvstore.cli.server.host_link import attend
+    from kvstore.cli.server.host_link import attend, start
     from kvstore.system.collector import Collector
 
-    starting = asyncio.create_task(node.start(), name="start")
+    starting = asyncio.create_task(start(node) if supervised else node.start(), name="start")
     await _first_of(starting, stop_requested, node.fatal)
     await _die_if_failed(node)
     if not starting.done():

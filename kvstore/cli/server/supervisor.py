@@ -5,8 +5,8 @@ Invariant: a node that fails, or refuses to start, never stops the others. The s
            has refused or was removed.
 Invariant: a new node starts only after another has registered. Placement then knows that both are on one host, and a
            second directory with data proves that the host belongs to a cluster.
-Invariant: a node hangs only if it has begun to serve, has not begun to stop, and neither turns its event loop nor
-           works. Its silence is counted in the supervisor's own looks, so a pause of the machine counts as one.
+Invariant: a node hangs only while it neither works nor says that its event loop turns. Its silence is counted in the
+           supervisor's own looks, so a pause of the machine counts as one. A start may take any time while it works.
 Invariant: a node that survives SIGKILL is not started a second time, and does not keep the supervisor from exiting.
 """
 
@@ -44,9 +44,16 @@ STOP_SECONDS = 25.0  # then nodes are killed; shorter than the systemd unit's Ti
 KILLED_SECONDS = 2.0  # then the supervisor exits without them
 LOOK_SECONDS = 1.0
 HUNG_LOOKS = 30  # of silence without work; a loop that spins is ended by the node's CrashGuard
+HUNG_START_LOOKS = 300  # likewise, but in a row; one sync of a large rewritten file shows no work for minutes
 DUMP_SECONDS = 2.0  # for a hung node to print its stacks
 STACKS_BYTES_MAX = 65_536
 STUCK_SECONDS = 60.0  # between reports of a node that survives SIGKILL
+PHASES = {
+    host_link.STARTING: "starting",
+    host_link.SERVING: "serving",
+    host_link.REGISTERED: "serving",
+    host_link.STOPPING: "stopping",
+}
 REASONS = ("hung", "exited", "refused")
 RELEASE_SECONDS = 5.0  # for the nodes of a killed supervisor to release their directories
 
@@ -63,11 +70,16 @@ class Child:
     start: Callable[[], Awaitable[asyncio.subprocess.Process]]
     state: State = State.ACTIVE
     process: asyncio.subprocess.Process | None = None
-    silent_looks: int | None = None  # since it last said that it serves; None while it starts or stops
+    phase: str = "starting"  # one of PHASES, by its last line
+    silent_looks: int = 0  # since that line
     removed: bool = False  # from the cluster
     hung: bool = False  # in this run
     stacks: bytes = b""  # what else it has printed since it hung
     restarts: Counter[str] = field(default_factory=Counter)  # by reason
+
+    @property
+    def serves(self) -> bool:
+        return self.phase == "serving" and not self.hung
 
 
 class Supervisor:
@@ -123,15 +135,15 @@ class Supervisor:
         return self._stop.is_set()
 
     def _report(self) -> None:
-        """Send the host's metrics to the nodes that have read the last ones."""
+        """Send the host's metrics to the serving nodes that have read the last ones. Reading them looks like work."""
         kept = {one.config.name: one for one in self._children if not one.removed}
         report = {
-            host_link.NODE_UP: {name: int(one.silent_looks is not None and not one.hung) for name, one in kept.items()},
+            host_link.NODE_UP: {name: int(one.serves) for name, one in kept.items()},
             host_link.RESTARTS: {f"{name},{why}": one.restarts[why] for name, one in kept.items() for why in REASONS},
         }
         line = f"{json.dumps(report)}\n".encode()
         for child in self._children:
-            pipe = child.process.stdin if child.process is not None else None
+            pipe = child.process.stdin if child.process is not None and child.serves else None
             if pipe is not None and not pipe.is_closing() and not pipe.transport.get_write_buffer_size():
                 pipe.write(line)
 
@@ -182,17 +194,15 @@ class Supervisor:
             await self._listen(child, process.stdout)
             code = await process.wait()
             watching.cancel()
-        child.process = child.silent_looks = None
+        child.process, child.phase, child.silent_looks = None, "starting", 0
         return code
 
     async def _listen(self, child: Child, pipe: asyncio.StreamReader) -> None:
         while not pipe.at_eof():
             with contextlib.suppress(ValueError):  # an overlong line
                 line = await pipe.readline()
-                if line in (host_link.SERVING, host_link.REGISTERED):
-                    child.silent_looks = 0
-                elif line == host_link.STOPPING:
-                    child.silent_looks = None
+                if line in PHASES:
+                    child.phase, child.silent_looks = PHASES[line], 0
                 elif child.hung:
                     child.stacks = (child.stacks + line)[-STACKS_BYTES_MAX:]  # the main thread comes last
                 if line == host_link.REGISTERED:
@@ -200,20 +210,23 @@ class Supervisor:
 
     async def _watch(self, child: Child, process: asyncio.subprocess.Process) -> None:
         """Kill the node once it hangs. Runs until it has exited."""
-        name, pages = child.config.name, 0
-        while (child.silent_looks or 0) < HUNG_LOOKS:
+        name, io = child.config.name, 0
+        while child.silent_looks < (HUNG_START_LOOKS if child.phase == "starting" else HUNG_LOOKS):
             if await self._stops_within(LOOK_SECONDS):
                 return
             if child.silent_looks == 0:
                 child.silent_looks = 1
-            elif child.silent_looks is not None:
-                before, (runs, pages) = pages, self._activity(process.pid)
-                child.silent_looks += not runs and pages == before
+                continue
+            before, (runs, io) = io, self._activity(process.pid)
+            if not runs and io == before:
+                child.silent_looks += 1
+            elif child.phase == "starting":
+                child.silent_looks = 1
         child.hung = True
         self._send(process, host_link.DUMP_SIGNAL)
         await asyncio.sleep(DUMP_SECONDS)
         stacks = child.stacks.decode(errors="replace").strip() or "none: it is stopped, or waits in the kernel"
-        log.error("killing %s: its event loop hangs", name, extra={"pid": process.pid, "stacks": stacks})
+        log.error("killing %s: it hangs while %s", name, child.phase, extra={"pid": process.pid, "stacks": stacks})
         self._send(process, signal.SIGKILL)
         while True:
             await asyncio.sleep(STUCK_SECONDS)
