@@ -6,7 +6,7 @@ Invariant: lines are passed on whole and in order, at most BATCH_BYTES at a time
            that share a pipe therefore do not split each other's lines.
 Invariant: a reader that has stopped delays the exit by seconds at most.
 
-Native code that writes to a descriptor itself, such as faulthandler, still waits.
+Native code that writes to a descriptor itself still waits, except after `limit_native_waits`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ import atexit
 import io
 import os
 import selectors
+import socket
+import stat
+import struct
 import sys
 import threading
 from collections import deque
@@ -27,6 +30,7 @@ QUEUE_BYTES_MAX = 1 << 20  # several thousand lines
 BATCH_BYTES = 4_096  # what a pipe takes atomically
 PATIENCE_SECONDS = 1.0  # at the end, for all that is queued
 LAST_BYTES, LAST_SECONDS = 16_384, 2.0  # and then for the last lines alone
+NATIVE_SECONDS = 1  # for a direct write to a socket
 
 _open: list[QueuedOutput] = []
 
@@ -187,6 +191,22 @@ def queue_stream(name: Literal["stdout", "stderr"]) -> QueuedOutput | None:
         setattr(sys, name, io.TextIOWrapper(raw, stream.encoding, "backslashreplace", line_buffering=True))
         _standard[name] = raw.output
     return _standard.get(name)
+
+
+def limit_native_waits(descriptor: int) -> None:
+    """Make a direct write to a full pipe or socket fail, or LMDB would never get from its last message to its abort.
+
+    O_NONBLOCK would reach every process that shares the pipe, so the pipe is opened anew, as only Linux allows.
+    """
+    with suppress(OSError):
+        mode = os.fstat(descriptor).st_mode
+        if stat.S_ISFIFO(mode):
+            own = os.open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK)
+            os.dup2(own, descriptor)
+            os.close(own)
+        elif stat.S_ISSOCK(mode):  # as under systemd
+            with socket.socket(fileno=os.dup(descriptor)) as shared:
+                shared.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", NATIVE_SECONDS, 0))
 
 
 def dropped_lines() -> int:

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -170,6 +171,31 @@ def test_servers_serve_and_stop(start, command):
     eventually(lambda: b"\nkvstore_output_dropped_lines_total 0" in metrics(), seconds=60)
     process.terminate()
     assert process.wait(60) == 0
+
+
+ABORT = """
+import ctypes
+from kvstore.cli.server.serve import serve
+from kvstore.node import Node
+Node._start_tls = lambda _: ctypes.PyDLL(None)["__assert_fail"](b"last words", b"mdb.c", 1, b"mdb_put")
+serve("--name n1 --data data".split())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc")
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+@pytest.mark.parametrize("full", [False, True])
+def test_native_code_gets_from_its_message_to_its_abort(tmp_path, kind, full):
+    reader, writer = os.pipe() if kind == "pipe" else (one.detach() for one in socket.socketpair())
+    with open(reader, "rb", buffering=0) as log, open(writer, "wb", buffering=0) as output:
+        os.set_blocking(writer, False)
+        while full and output.write(b"\n" * 4_096):
+            pass
+        os.set_blocking(writer, True)
+        done = subprocess.run([sys.executable, "-c", ABORT], stderr=output, cwd=tmp_path, timeout=60)
+        assert (done.returncode, os.get_blocking(writer)) == (-signal.SIGABRT, True)
+        assert (b"last words" in log.read(1 << 20)) is not full
 
 
 WORKER = """

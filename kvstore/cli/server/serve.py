@@ -35,7 +35,7 @@ from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, res
 from kvstore.cli.target import new_event_loop
 from kvstore.system.child_process import EXIT_WITH_STDIN
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
-from kvstore.system.queued_output import dropped_lines, exit_now, queue_stream
+from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_waits, queue_stream
 
 if TYPE_CHECKING:
     from kvstore.node import Node
@@ -92,7 +92,8 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @_settings_options
 def serve(config_file: Path | None, **flags: Any) -> None:
     """Run one node of the store, or several as one host."""
-    queue_stream("stderr")
+    if queue_stream("stderr") is not None:
+        limit_native_waits(sys.stderr.fileno())
     inherited = json.loads(os.environ.pop(SUPERVISED, "null"))
     try:
         if not __debug__:
