@@ -21,7 +21,7 @@ from jepsen.sim import swarm
 from jepsen.sim.swarm import Swarm
 from jepsen.workloads.base import Workload
 from jepsen.workloads.progress import JUDGED_SECONDS
-from jepsen.workloads.progress_check import SETTLE_SECONDS
+from jepsen.workloads.progress_check import SETTLE_SECONDS, flush_delay
 from jepsen.workloads.recorder import Op
 
 FORMAT = 1
@@ -208,8 +208,9 @@ def draw(
         workload = workloads[name](random.Random(f"{options.seed} plan {name}"))
         steps += _steps(options, name, workload)
         if lasting:
-            seconds, rate = lasting[-1].at + SETTLE_SECONDS + JUDGED_SECONDS, min(options.rate, PERMANENT_RATE_MAX)
-            phase = dataclasses.replace(options, fault_seconds=seconds, rate=rate)
+            delay = flush_delay([one.fault for one in lasting], options.flush_ms)
+            seconds = lasting[-1].at + SETTLE_SECONDS + JUDGED_SECONDS + delay
+            phase = dataclasses.replace(options, fault_seconds=seconds, rate=min(options.rate, PERMANENT_RATE_MAX))
             steps += [dataclasses.replace(one, permanent=True) for one in _steps(phase, name, workload)]
         finals += [Step(0, name, LAST, options.fault_seconds, op.f, op.key, op.value) for op in workload.final()]
     return Plan(

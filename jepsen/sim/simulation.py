@@ -121,7 +121,7 @@ class Simulation:
         self._workloads: dict[str, Workload] = {
             name: SIMULATED[name](plan.rng(f"workload {name}")) for name in swarm.workloads
         }
-        self._progress = Progress(plan.rng("progress"), self._workloads.values())
+        self._progress = Progress(plan.rng("progress"), self._workloads.values(), swarm.flush_ms)
         self._judged = self._workloads | ({Progress.name: self._progress} if swarm.permanent else {})
         self._files = {name: io.BytesIO() for name in self._judged}
         self._settings = keyspace_settings(self._workloads.values())

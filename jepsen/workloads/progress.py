@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from operator import sub
+from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
@@ -22,21 +23,23 @@ from jepsen.checker.history import History
 from jepsen.faults import permanent
 from jepsen.workloads.base import Judgement, Workload, results
 from jepsen.workloads.holder import ATTEMPT_SECONDS, Holder
-from jepsen.workloads.progress_check import CLIENT, SERVE_SECONDS, SETTLE_SECONDS, Probes, Shard
+from jepsen.workloads.progress_check import CLIENT, SERVE_SECONDS, SETTLE_SECONDS, Probes, Shard, flush_delay
 from jepsen.workloads.recorder import Answer, Op, Recorder
+from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Conflict, KVError, LeaseNotFound, Timeout
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client
 from kvstore.operations.leases import home_key
 
 JUDGED_SECONDS = 20.0
-"""How long the probes go on after SETTLE_SECONDS."""
+"""How long the probes go on after SETTLE_SECONDS, besides the `flush_delay`."""
 START_SECONDS_MAX = 60.0
 POLL_SECONDS = 1.0
 POLL_SECONDS_MAX = 3.0  # a later answer to /readyz is no answer, as for a load balancer
 SERVE_PAUSE_SECONDS = 1.5
 RETRY_SECONDS = 0.25
 LEASES = 3
+FLUSH_MS = NodeConfig(name="default", data=Path()).flush_interval_ms
 SYSTEM = "_system"
 NEVER = "never-stored"
 REQUESTS = {"PUT": (f"?expect={NEVER}", {"progress": 1}, "CONFLICT"), "GET": ("", None, "NOT_FOUND")}
@@ -56,8 +59,9 @@ class Progress(Workload):
     name = "progress"
     promise = "served while a minority is sick"
 
-    def __init__(self, rng: random.Random, beside: Iterable[Workload] = ()) -> None:
+    def __init__(self, rng: random.Random, beside: Iterable[Workload] = (), flush_ms: int = FLUSH_MS) -> None:
         super().__init__(rng)
+        self._flush_ms = flush_ms  # the nodes' flush interval
         self._spared = {SYSTEM, *(name for one in beside for name in one.limited_keyspaces)}  # keyspaces
         self._healthy: Sequence[str] = ()
         self._rows: list[Row] = []  # the shards, as the healthy nodes last described them
@@ -79,6 +83,7 @@ class Progress(Workload):
         minority = permanent.minority(self.rng, nodes, [row["leader"] for row in self._rows if row["leader"] in nodes])
         sick = [one.node(minority) for one in faults]
         self._healthy = [name for name in nodes if name not in sick]
+        delay = flush_delay([one.fault for one in faults], self._flush_ms)
         holders = [Holder(DEFAULT_KEYSPACE_NAME, self._grant, self._renew, self.clock) for _ in range(LEASES)]
 
         async def have_leases() -> bool:
@@ -110,18 +115,18 @@ class Progress(Workload):
                     group.create_task(self._repeat(partial(self._poll, name), POLL_SECONDS))
                 for name in (*nodes, CLIENT):
                     group.create_task(self._repeat(partial(self._probe, name), SERVE_PAUSE_SECONDS))
-                await self._record(Op("inject"), inject_all)
+                await self._record(Op("inject", None, delay), inject_all)
                 await asyncio.sleep(SETTLE_SECONDS)
-                await self._record(Op("work"), partial(self._count_work, recorders))
+                await self._record(Op("work"), partial(self._count_work, recorders, JUDGED_SECONDS + delay))
                 self._over = True
             await self._record(Op("drain"), drain)
 
-    async def _count_work(self, recorders: Mapping[str, Recorder]) -> Answer:
+    async def _count_work(self, recorders: Mapping[str, Recorder], seconds: float) -> Answer:
         def count(recorder: Recorder) -> tuple[int, int]:
             return recorder.changes(), recorder.changes(("fail", "info"))
 
         before = {name: count(one) for name, one in recorders.items() if name != self.name}
-        await asyncio.sleep(JUDGED_SECONDS)
+        await asyncio.sleep(seconds)
         return [[name, *map(sub, count(recorders[name]), counted)] for name, counted in before.items()]
 
     async def _wait(self, done: Callable[[], Awaitable[bool]]) -> None:

@@ -1,6 +1,7 @@
 """Checks that a cluster served while a minority had permanent faults.
 
-    inject  returns [healthy nodes, [[fault, node, details], ...]] once the last fault is in place
+    inject  returns [healthy nodes, [[fault, node, details], ...]] once the last fault is in place; its value
+            is `flush_delay`
     layout  returns a `Shard` for each shard; none if a healthy node did not answer
     ready   asks the node `key` for readiness, and returns None or the refusal
     serve   writes and reads the shard `value` through the node `key` or the CLIENT, and returns None or the failure
@@ -12,7 +13,7 @@ From SETTLE_SECONDS after the last fault, for each shard that has most of its vo
 - healthy nodes and the client serve each write and read within SERVE_SECONDS;
 - so does a sick node, unless it says meanwhile that it is not ready;
 - no healthy node stays unready for SERVE_SECONDS;
-- no node with an UNFIT fault stays its leader for LEAD_SECONDS.
+- no node with an UNFIT fault stays its leader for LEAD_SECONDS; with `stall-state`, `flush_delay` later.
 
 Its leases survive from the first fault on. If every shard has such a majority, each workload also changes data.
 
@@ -21,7 +22,7 @@ Invariant: a history without probes of the judged period fails.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -30,18 +31,24 @@ import orjson
 from jepsen.checker.history import History, Operation
 from jepsen.workloads.base import Complaint, results
 from jepsen.workloads.lease_check import OK, Call, unanswered_renewals, violation
+from kvstore.host.flush import PUT_OFF_INTERVALS
 
 CLIENT = "the client"
 LEAD_SECONDS = 10.0
 """The time that an unhealthy node has to give up its leaders."""
 SETTLE_SECONDS = 2 * LEAD_SECONDS
-"""Also covers the wait for the next flush, which reveals a stalled state file, and an election."""
+"""Also covers an election, and LEAD_SECONDS of waiting for the flush that reveals a stalled state file."""
 SERVE_SECONDS = 5.0
 """REST's default deadline."""
 ATTEMPTS_MIN = 10
 """Fewer changes, as in a shrunk plan, may all fail for their own reasons."""
 UNFIT = frozenset({"stall-log", "stall-state", "disk-full", "clock"})
 """A leader with one of these may serve the probes, and do its harm only under load or later."""
+
+
+def flush_delay(faults: Iterable[str], flush_ms: int) -> float:
+    """The seconds by which that wait may be longer. A node postpones its flush while writes keep to the same pages."""
+    return max(0.0, (1 + PUT_OFF_INTERVALS) * flush_ms / 1_000 - LEAD_SECONDS) if "stall-state" in faults else 0.0
 
 
 class Shard(NamedTuple):
@@ -125,8 +132,11 @@ class Probes:
                 yield Complaint(f"healthy {name} was not ready {self._when(run[-1])}: {run[-1].output}", run)
 
     def _unfit(self) -> Iterator[Complaint]:
-        layouts = [(one, shards) for one, shards in self._layouts if shards and _begin(one) >= self._settled]
+        delay: Any = self._inject.input
         for name in sorted({node for fault, node, _ in self._faults if fault in UNFIT}):
+            only_state = {fault for fault, node, _ in self._faults if node == name} & UNFIT == {"stall-state"}
+            begin = self._settled + (delay if only_state else 0)
+            layouts = [(one, shards) for one, shards in self._layouts if shards and _begin(one) >= begin]
             for shard in sorted({one.id for _, shards in layouts for one in shards}):
                 leads = [(one, Shard(shard, True, name) in shards) for one, shards in layouts]
                 if run := _lasting(leads, LEAD_SECONDS):

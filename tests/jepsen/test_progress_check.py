@@ -11,14 +11,14 @@ import pytest
 
 from jepsen.faults import permanent
 from jepsen.workloads.progress import Progress
-from jepsen.workloads.progress_check import CLIENT
+from jepsen.workloads.progress_check import CLIENT, flush_delay
 from tests.jepsen.test_workloads import history
 
 END = 40
 RENEWED = ["ok"] * END
 
 
-def check(*probes, fault="pause", leader="n1", majority=True, leases=(RENEWED,), layouts=range(END)):
+def check(*probes, fault="pause", leader="n1", majority=True, leases=(RENEWED,), layouts=range(END), delay=0):
     """A probe is (f, node, begin, end, output). A lease is the outcomes of its calls, one a second."""
     rows = [
         [2, 5, [["renew", None, at - END, at - END + 0.1, outcome] for at, outcome in enumerate(lease) if outcome]]
@@ -29,7 +29,10 @@ def check(*probes, fault="pause", leader="n1", majority=True, leases=(RENEWED,),
     steps = [
         step
         for process, (f, node, begin, end, output) in enumerate(probes)
-        for step in ((process, "invoke", f, node, 2, begin * 1_000), (process, "ok", f, node, output, end * 1_000))
+        for step in (
+            (process, "invoke", f, node, delay if f == "inject" else 2, begin * 1_000),
+            (process, "ok", f, node, output, end * 1_000),
+        )
     ]
     return Progress(random.Random(1)).judge(history(*sorted(steps, key=lambda step: step[-1]))).lines
 
@@ -77,7 +80,12 @@ def test_service_and_readiness(probes, complaint):
 
 @pytest.mark.parametrize(
     ("done", "others", "majority", "complaint"),
-    [(0, 10, True, "all 10 changes of the workload lock"), (1, 99, True, None), (0, 9, True, None), (0, 99, False, None)],
+    [
+        (0, 10, True, "all 10 changes of the workload lock"),
+        (1, 99, True, None),
+        (0, 9, True, None),
+        (0, 99, False, None),
+    ],
 )
 def test_workloads(done, others, majority, complaint):
     expect(check(("work", None, 20, END, [["lock", done, others]]), majority=majority), complaint)
@@ -103,6 +111,20 @@ def test_nothing_is_demanded_of_a_shard_without_a_healthy_majority():
 )
 def test_leaders(fault, layouts, complaint):
     expect(check(fault=fault, leader="n3", layouts=layouts), complaint)
+
+
+@pytest.mark.parametrize(
+    ("fault", "flush_ms", "led", "complaint"),
+    [
+        ("stall-state", 5_000, 49, None),
+        ("stall-state", 5_000, 51, "still led"),
+        ("stall-state", 1_000, 31, "still led"),
+        ("stall-log", 5_000, 31, "still led"),
+    ],
+)
+def test_a_stalled_state_file_shows_only_at_a_flush_which_may_be_postponed(fault, flush_ms, led, complaint):
+    delay = flush_delay([fault, "stall-state"], flush_ms)
+    expect(check(fault=fault, leader="n3", layouts=range(led), delay=delay), complaint)
 
 
 @pytest.mark.parametrize(

@@ -112,9 +112,9 @@ def test_a_majority_serves_beside_a_failed_minority(fault, nodes, workload):
 def test_a_wrong_answer_under_a_permanent_fault_fails_the_workload(monkeypatch):
     count_work = progress.Progress._count_work
 
-    async def while_reads_find_nothing(self, recorders):
+    async def while_reads_find_nothing(*arguments):
         with mock.patch.object(Client, "get", mock.AsyncMock(return_value=None)):
-            return await count_work(self, recorders)
+            return await count_work(*arguments)
 
     monkeypatch.setattr(progress.Progress, "_count_work", while_reads_find_nothing)
     assert run_briefly(1, ("lock",), (), permanent=("pause",), **QUIET).kinds == {"history"}
