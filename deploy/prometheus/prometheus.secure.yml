@@ -13,6 +13,9 @@ scrape_configs:
     authorization: {credentials_file: /etc/kvstore/token}
     static_configs:
       - targets: ["n1:7001", "n2:7002", "n3:7003"]
+      # List every node of a host with --processes: each exports the supervisor's metrics, also while another is down.
+      # - {targets: ["host-a:7001"], labels: {instance: a}}
+      # - {targets: ["host-a:7002"], labels: {instance: a.2}}
     # n4 and n5 exist only with `--profile five`. DNS discovery avoids reporting them as down otherwise.
     dns_sd_configs:
       - names: [n4]
@@ -24,8 +27,8 @@ scrape_configs:
         port: 7005
         refresh_interval: 10s
     relabel_configs:  # instance is the node's name, as in kvctl
-      - source_labels: [__address__]
-        regex: "([a-zA-Z].*):[0-9]+"
+      - source_labels: [instance, __address__]  # unless the target has one
+        regex: ";([a-zA-Z].*):[0-9]+"
         target_label: instance
       - source_labels: [__meta_dns_name]
         regex: "(.+)"
