@@ -208,6 +208,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_output_dropped_lines": ("", "Log lines dropped because nobody read them. Workers report it too."),
     "kvstore_host_node_up": ("child", "With --processes: 1 for each node of this host that serves, or else 0."),
     "kvstore_host_restarts": ("child,reason", "With --processes: restarts on this host: hung, exited, refused."),
+    "kvstore_host_restart_age_seconds": ("child,reason", "With --processes: time since the last such restart."),
     "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
     "kvstore_time_offset_seconds": (
         "direction",

@@ -31,10 +31,10 @@ STOPPING = b"stopping\n"  # no line is due until it starts again
 BEAT_SECONDS = 1.0
 REGISTER_SECONDS = 0.2
 DUMP_SIGNAL = signal.SIGUSR1
-NODE_UP, RESTARTS = "kvstore_host_node_up", "kvstore_host_restarts"
+NODE_UP, RESTARTS, RESTART_AGE = "kvstore_host_node_up", "kvstore_host_restarts", "kvstore_host_restart_age_seconds"
 _STDOUT = 1
 
-_report: dict[str, Mapping[str, float]] = {NODE_UP: {}, RESTARTS: {}}  # the supervisor's latest, by metric
+_report: dict[str, Mapping[str, float]] = {NODE_UP: {}, RESTARTS: {}, RESTART_AGE: {}}  # the latest, by metric
 
 
 def follow_parent() -> None:
@@ -68,7 +68,7 @@ async def start(node: Node) -> None:
 
 async def attend(node: Node) -> None:
     """Register the started node and show that its event loop turns, until cancelled."""
-    for name in (NODE_UP, RESTARTS):
+    for name in _report:
         node.metrics.add_gauge(name, partial(_report.__getitem__, name))
     try:
         async with asyncio.TaskGroup() as tasks:

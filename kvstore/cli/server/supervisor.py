@@ -76,6 +76,7 @@ class Child:
     hung: bool = False  # in this run
     stacks: bytes = b""  # what else it has printed since it hung
     restarts: Counter[str] = field(default_factory=Counter)  # by reason
+    restarted_at: dict[str, float] = field(default_factory=dict)  # by reason, the loop's time of the last one
 
     @property
     def serves(self) -> bool:
@@ -137,9 +138,13 @@ class Supervisor:
     def _report(self) -> None:
         """Send the host's metrics to the serving nodes that have read the last ones. Reading them looks like work."""
         kept = {one.config.name: one for one in self._children if not one.removed}
+        now = asyncio.get_running_loop().time()
         report = {
             host_link.NODE_UP: {name: int(one.serves) for name, one in kept.items()},
             host_link.RESTARTS: {f"{name},{why}": one.restarts[why] for name, one in kept.items() for why in REASONS},
+            host_link.RESTART_AGE: {
+                f"{name},{why}": round(now - at) for name, one in kept.items() for why, at in one.restarted_at.items()
+            },
         }
         line = f"{json.dumps(report)}\n".encode()
         for child in self._children:
@@ -173,7 +178,9 @@ class Supervisor:
                 delay = RESTART_SECONDS_MIN
             if not self._stop.is_set():
                 log.error("%s is down (%s); starting it again in %g s", name, describe_exit(code), delay)
-            child.restarts["hung" if child.hung else "refused" if code == REFUSED else "exited"] += 1
+            reason = "hung" if child.hung else "refused" if code == REFUSED else "exited"
+            child.restarts[reason] += 1
+            child.restarted_at[reason] = loop.time()
             await self._stops_within(delay)
             delay = min(2 * delay, RESTART_SECONDS_MAX)
 
