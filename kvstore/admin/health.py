@@ -75,7 +75,8 @@ class Health:
             earlier = (one for one in reversed(self._samples) if one[0] <= now_ms - window * 1_000)
             at_ms, counts = next(earlier, self._samples[0])
             recent[name] = {"count": count(self._metrics) - counts[name], "seconds": (now_ms - at_ms) / 1_000}
-        return {"certificate_seconds": self._certificates(), "recent": recent}
+        restarts = self._metrics.gauge("kvstore_host_restart_age_seconds")  # by "node,reason"
+        return {"certificate_seconds": self._certificates(), "recent": recent, "restart_age_seconds": restarts}
 
     def _certificates(self) -> dict[str, float]:
         """Seconds until expiry, by kind; negative afterwards."""

@@ -72,6 +72,12 @@ def killed(**options):
     return evidence(cluster)
 
 
+def restarted(seconds):
+    node = Node()
+    node.metrics.add_gauge("kvstore_host_restart_age_seconds", lambda: {"n2.2,hung": seconds})
+    return having(statuses={name: {"health": node.health.describe()} for name in ("n1", "n2")})
+
+
 def replica(**fields):
     return having(statuses={"n2": {"shards": [{"id": 1, **fields}]}})
 
@@ -108,13 +114,14 @@ ALERTS = {
     "KvstoreSlowRequests": ("slow_requests", lambda: counting("slow_requests", 301)),
     "KvstoreArchiveBehind": ("archive_behind", lambda: having(archives=[ARCHIVE])),
     "KvstoreArchiveReplaced": ("archive_replaced", lambda: having(archives=[{**ARCHIVE, "replaced_seconds": 0}])),
+    "KvstoreNodeRestarted": ("node_restarted", lambda: restarted(900)),
 }
 
 
 def alert_names():
     text = (Path(__file__).parents[2] / "deploy/prometheus/alerts.yml").read_text()
-    nodes, _hosts, _workers = yaml.safe_load(text)["groups"]  # doctor cannot reach supervisors or workers
-    return [rule["alert"] for rule in nodes["rules"]]
+    nodes, hosts, _workers = yaml.safe_load(text)["groups"]  # doctor cannot reach workers
+    return [rule["alert"] for rule in nodes["rules"] + hosts["rules"]]
 
 
 @pytest.mark.parametrize("alert", alert_names())
@@ -141,6 +148,10 @@ def test_every_alert_has_a_check(alert):
 )
 def test_counted_refusals(counter, count, expected):
     assert checks(counting(counter, count)) == expected
+
+
+def test_a_restart_is_reported_once_and_only_while_it_is_recent():
+    assert (checks(restarted(1)), checks(restarted(901))) == ([("node_restarted", WARNING)], [])
 
 
 def test_a_count_ends_with_its_window():

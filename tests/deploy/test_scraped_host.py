@@ -1,4 +1,4 @@
-"""The shipped Prometheus configuration scrapes a real host with several processes, over TLS and with a monitor token."""
+"""The shipped Prometheus configuration scrapes a real host of two processes, over TLS and with a monitor token."""
 
 from __future__ import annotations
 
@@ -58,6 +58,9 @@ async def test_a_restart_of_the_first_node_is_reported(tmp_path):
         (secrets / "token").write_text(created.stdout)
         return created.exit_code == 0
 
+    async def doctor_reports_it():
+        return "the supervisor restarted a (exited)" in (await kvctl("doctor")).stdout
+
     host = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "kvstore.cli", "serve", *flags),
         cwd=tmp_path,
@@ -71,6 +74,7 @@ async def test_a_restart_of_the_first_node_is_reported(tmp_path):
                 await prometheus.wait_samples(f'sum(kvstore_host_node_up{{instance="{name}"}}) == 2', seconds=60)
             os.kill(holder(tmp_path / "a" / "node-1"), signal.SIGKILL)
             await prometheus.wait_firing("KvstoreNodeRestarted", seconds=60)
+        await until(doctor_reports_it, seconds=60, interval=0.5)
     finally:
         host.terminate()
         await host.wait()

@@ -93,6 +93,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_refusals.keyspace_limits,
         doctor_recent.counted_events,
         doctor_recent.leader_changes,
+        doctor_recent.restarts,
         doctor_workflows.paused_runs,
         doctor_workflows.pending_runs,
         doctor_setup.placement_driver,

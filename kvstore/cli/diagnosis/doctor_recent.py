@@ -13,6 +13,7 @@ from kvstore.cli.diagnosis.evidence import REMARK, WARNING, Evidence, Finding
 from kvstore.cli.render import duration_text
 
 LEADERSHIPS_PER_SHARD = 4
+RESTART_SECONDS = 900
 SLOW_FSYNCS_PART = 0.01  # more than this, and the 99th percentile is slow
 SETTLED_SECONDS = 60  # a node's start is no evidence of a lasting problem
 
@@ -100,6 +101,23 @@ def counted_events(evidence: Evidence) -> Iterator[Finding]:
                 f"{duration_text(seconds)}",
                 why="every write waits for an fsync on a majority of replicas",
                 next=[f"on {name}: iostat -x 1"],
+            )
+
+
+def restarts(evidence: Evidence) -> Iterator[Finding]:
+    """Every node of a host reports the same ones."""
+    ages: dict[str, float] = {}
+    for status in evidence.statuses.values():
+        ages |= status.get("health", {}).get("restart_age_seconds", {})
+    for label, seconds in sorted(ages.items()):
+        if seconds <= RESTART_SECONDS:
+            name, _, reason = label.rpartition(",")
+            yield Finding(
+                check="node_restarted",
+                level=WARNING,
+                what=f"the supervisor restarted {name} ({reason}) {duration_text(seconds)} ago",
+                why="the node hung, exited or refused to start; the host's log has the cause",
+                next=["KvstoreNodeRestarted in docs/alerts.md"],
             )
 
 
