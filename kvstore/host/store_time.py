@@ -16,7 +16,8 @@ class TimeOffsets(NamedTuple):
 
 def time_offsets(core: HostCore) -> TimeOffsets:
     """Of the shards that this node leads. It takes the next timestamp, because an idle shard's last one is just old."""
-    clock = core.environment.cluster_time.clock
+    time = core.environment.cluster_time
+    clock, offset_ms = time.clock, time.corrections.last.offset_ms
     led = [one for one in core.replicas.values() if one.is_leader and one.state is not None]
-    offsets = [0, *(one.stamp_now() - clock.wall_ms() for one in led)]
+    offsets = [0, *(one.stamp_now() - offset_ms - clock.wall_ms() for one in led)]
     return TimeOffsets(max(offsets), -min(offsets))

@@ -224,7 +224,7 @@ class Upkeep:
                 return
             keep_ms = min(settings.history_ms, FULL_DISK_HISTORY_MS)
             settings = replace(settings, history_ms=keep_ms)
-        stamp = history.due_at(settings)
+        stamp = history.due_at(settings, state.corrected.stamp)
         if stamp is not None and self._is_due(replica, now_ms + stamp - replica.stamp_now(), now_ms):
             replica.maintainer.stage(state, Compact(keep_ms))
 

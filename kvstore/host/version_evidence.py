@@ -25,7 +25,7 @@ from kvstore.state.command import (
     Write,
     decode_payload,
 )
-from kvstore.state.maintenance import RULES_NEWEST, RULES_SINCE, Activate
+from kvstore.state.maintenance import RULES_NEWEST, RULES_SINCE, Activate, CorrectTime
 from kvstore.storage.protocol import LogWrite
 from raft import EntryKind
 
@@ -52,7 +52,10 @@ def learn_from_snapshot(version: ClusterVersion, senders: str) -> None:
 
 
 def _first_version(command: Command) -> str:
-    """New operations and steps need no check of their own: the shard's activation precedes them."""
+    """New operations and steps need no check of their own: the shard's activation precedes them. A CorrectTime is
+    the exception, since the meta group takes it too."""
+    if type(command) is Maintain and CorrectTime in map(type, command.steps()):
+        return SINCE[Feature.TIME_CORRECTION]
     if type(command) is Maintain and (rules := [step.rules for step in command.steps() if type(step) is Activate]):
         return SINCE[RULES_SINCE.get(max(rules), RULES_SINCE[RULES_NEWEST])]
     return OLDEST if type(command) in _COMMANDS_OF_0_2 else SINCE[Feature.HISTORY]

@@ -1,4 +1,4 @@
-"""Reads of the past by time. Times are entry timestamps, in Unix milliseconds.
+"""Reads of the past by time. Times are the real times of entry timestamps, in Unix milliseconds.
 
 The state *at* a time holds the changes with an earlier timestamp. Every shard stamps its own entries, so a time is a
 separate moment in each. past_reads.py combines the shards' answers.

@@ -148,7 +148,7 @@ class Applier:
             if own is not None:
                 replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
-        replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms)
+        replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms, state.corrected.stamp)
         environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
         if timers.changed or timers.measured:

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from kvstore.base.clock import Clock
 from kvstore.base.limits import SESSION_WINDOW_MS
+from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.state.stamp import JUMP_MS
 
 CLOCKS_MAX = 64
@@ -43,6 +44,7 @@ class ClusterTime:
         self._bounds: tuple[int, int] | None = None  # most hosts are at least this far ahead, and most at most that far
         self.clock: Clock = _CorrectedClock(clock, self)
         """For times that other nodes must agree with, such as those of signatures and credentials."""
+        self.corrections = UNCORRECTED  # of the store's time, from the policy; set by admin/store_time
 
     def on_peer_clock(self, node: str, wall_ms: int) -> None:
         """Record the wall clock that a peer sent on connecting; 0 if its version does not send one."""
@@ -98,7 +100,8 @@ class ClusterTime:
     def for_clients(self, next_stamps: Iterable[int], newest_applied: int) -> int:
         """The `issued_at` for a first write to any shard, given the stamps of the local replicas. It errs on the early
         side, where shards tolerate minutes, but leaves half of the retry window in the shard that is furthest ahead."""
-        return max(min([self.wall_ms(), *next_stamps]), newest_applied - SESSION_WINDOW_MS // 2)
+        now = self.wall_ms() + self.corrections.last.offset_ms
+        return max(min([now, *next_stamps]), newest_applied - SESSION_WINDOW_MS // 2)
 
     def for_writes(self, wall_ms: int, issued_at: int) -> int:
         """The time by which a leader whose clock shows `wall_ms` stamps writes issued up to `issued_at`. A client

@@ -24,6 +24,7 @@ from kvstore.state.maintenance import (
     Activate,
     Compact,
     Configure,
+    CorrectTime,
     DeleteMore,
     Expire,
     ExpireLeases,
@@ -84,7 +85,18 @@ class Maintainer:
             self.stage(state, DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:
-        """Activate the shard or update its settings, if needed. Return whether that staged a step."""
+        """Activate the shard, or update its settings or time, if needed. Return whether that staged a step."""
+        return self._correct_time(state) | self._configure(state, term)
+
+    def _correct_time(self, state: ShardState) -> bool:
+        time = self._environment.cluster_time
+        last = time.corrections.last  # only a cluster that allows Feature.TIME_CORRECTION has any
+        if last.stamp <= state.corrected.corrections.last.stamp or self.pending(CorrectTime):
+            return False
+        self.stage(state, CorrectTime(time.corrections, max(last.stamp, time.for_first_stamp() + last.offset_ms)))
+        return True
+
+    def _configure(self, state: ShardState, term: int) -> bool:
         wanted, current = self._environment.keyspace_settings.of(state.descriptor.keyspace), state.settings
         if wanted is None:
             return False

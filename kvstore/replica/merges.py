@@ -55,7 +55,7 @@ def apply_merge_step(
                 replica.countdown.absorb(step.source.start, source.countdown)
                 replica.lease_clock.absorb(step.source.start, source.lease_clock)
                 _retire_source(source, replica)
-    replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms())
+    replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms(), state.corrected.stamp)
     result = "refused" if outcome is not None else "done"
     logger.info("group %d: %s at index %d: %s", replica.group, type(step).__name__, index, result)
     admin_command.answer(own, state.stamp, index if outcome is None else outcome)

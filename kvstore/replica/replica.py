@@ -399,7 +399,14 @@ class Replica:
         environment, stamps = self.environment, self.stamps
         time, boot_ms = environment.cluster_time, environment.clock.boot_ms()
         wall_ms = time.corrected(environment.clock.wall_ms(), boot_ms) if stamps.is_bounded else time.for_first_stamp()
-        return stamps.peek(wall_ms, boot_ms)
+        return stamps.peek(wall_ms + self._time_offset_ms(), boot_ms)
+
+    def _time_offset_ms(self) -> int:
+        """A shard takes a new offset only from its log, since that keeps the skip from expiring anything."""
+        corrections, state = self.environment.cluster_time.corrections, self.state
+        if state is not None and state.stamp:
+            corrections = state.corrected.corrections
+        return corrections.made[-1].offset_ms if corrections.made else 0
 
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
@@ -439,10 +446,11 @@ class Replica:
         # Use the cluster's median clock until a recent timestamp bounds the error of the local one.
         time = environment.cluster_time
         wall_ms = time.corrected(now.wall_ms, now.boot_ms) if stamps.is_bounded else time.for_first_stamp()
-        if issued_at > wall_ms:
-            wall_ms = time.for_writes(wall_ms, issued_at)
+        offset_ms = self._time_offset_ms()
+        if issued_at - offset_ms > wall_ms:
+            wall_ms = time.for_writes(wall_ms, issued_at - offset_ms)
         metrics, jumps, shed = environment.metrics, stamps.jumps, proposals.shed
-        stamp = stamps.next(wall_ms, now.boot_ms)
+        stamp = stamps.next(wall_ms + offset_ms, now.boot_ms)
         if stamps.jumps != jumps:
             metrics.clock_jumps += 1
         if entries := proposals.propose(self.raw, stamp, now.perf, now.boot_ms, held):
@@ -522,7 +530,7 @@ class Replica:
         self.countdown = Countdown(state.timers, self.environment.clock, self.environment.timer_pool)
         self.lease_clock = LeaseClock(state, self.environment)
         self.environment.work.upkeep_wanted[self.group] = None
-        self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
+        self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms(), state.corrected.stamp)
         self.learn_membership()
 
     # -- stopping ---------------------------------------------------------------------------------------------------

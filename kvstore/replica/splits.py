@@ -52,7 +52,7 @@ def apply_split(
     state, environment = replica.state, replica.environment
     assert state is not None
     outcome = state.apply_split(entry.index, entry.term, stamp, split)
-    replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
+    replica.stamps.on_applied(state.stamp, environment.clock.boot_ms(), state.corrected.stamp)
     if isinstance(outcome, Failure):
         admin_command.answer(own, state.stamp, outcome)
         return

@@ -45,6 +45,8 @@ class StateHash:
             self._sha.update(msgspec.msgpack.encode(state.rules))
         if state.deletion is not None:
             self._sha.update(msgspec.msgpack.encode(state.deletion))
+        if state.corrected.stamp:
+            self._sha.update(msgspec.msgpack.encode(state.corrected))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 

@@ -61,7 +61,7 @@ from kvstore.state.history import Settings
 from kvstore.state.lease_records import Lease
 from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
-from kvstore.state.maintenance import RULES_0_4
+from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
@@ -88,6 +88,7 @@ class Executor:
         "_undo",
         "budget",
         "changes",
+        "corrected",
         "deletion",
         "descriptor",
         "end",
@@ -129,6 +130,7 @@ class Executor:
         self.changes = 0  # keys written or deleted by the last entry
         self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
         self.settings: Settings | None = None
+        self.corrected = NEVER_CORRECTED
         self.rules = 0  # see maintenance.RULES_0_4
         self.deletion: Deletion | None = None  # the large delete in progress
         self.follow(descriptor)

@@ -81,7 +81,8 @@ class ExactlyOnce:
         session, added = sessions.enter(write.session, write.low, fingerprint)
         issued_at, limits = write.issued_at, sessions.limits
         age_ms = executor.stamp - issued_at
-        if issued_at <= sessions.floor or age_ms >= limits.window_ms:  # at or before `Sessions.horizon`
+        may_be_old = issued_at <= sessions.floor or age_ms >= limits.window_ms  # spares most writes the call
+        if may_be_old and issued_at <= sessions.horizon(executor.stamp):
             return self._refuse_all(session, decoded, SESSION_EXPIRED)
         if -age_ms > limits.ahead_ms:
             return self._refuse_all(session, decoded, ISSUED_AHEAD)

@@ -114,7 +114,16 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return tuple((span.origin, span.after, span.upto) for span in self.spans)
 
     def extended(
-        self, shard: ShardDescriptor, settings: Settings, *, after: int, upto: int, stamp: int, size: int, grace: bool
+        self,
+        shard: ShardDescriptor,
+        settings: Settings,
+        *,
+        after: int,
+        upto: int,
+        stamp: int,
+        size: int,
+        grace: bool,
+        ages_from: int = 0,
     ) -> History:
         """Add the blocks of one entry, and enforce the size limit."""
         spans = self.spans
@@ -137,7 +146,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             spans = (*spans, Span(after, upto, shard.id, shard.version, *user_bounds(shard), stamp, stamp, size))
             history = replace(self, spans=spans, size=self.size + size)
         if history.size > settings.history_bytes or len(spans) > SPANS_MAX:
-            return history.compacted(settings, stamp, grace=grace)
+            return history.compacted(settings, stamp, grace=grace, ages_from=ages_from)
         return history
 
     def headroom(self, shard: ShardDescriptor, settings: Settings) -> tuple[int, int, int]:
@@ -189,17 +198,20 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         first = next((at for at, span in enumerate(spans) if _keeps(pins, span)), len(spans))
         return size_max - sum(span.size for span in spans[first:])
 
-    def due_at(self, settings: Settings) -> int | None:
+    def due_at(self, settings: Settings, ages_from: int = 0) -> int | None:
         """The timestamp from which `compacted` drops a span or a pin for its age, or as its grace has ended."""
         times = [pin.until for pin in self.pins]
         if self.spans and not self._is_pinned(oldest := min(self.spans, key=_age)):
-            times.append(oldest.last_stamp + settings.history_ms)
+            times.append(max(oldest.last_stamp, ages_from) + settings.history_ms)
             if self.size > settings.history_bytes and (large := [one for one in self.spans if one.is_large(settings)]):
                 times.append(max(one.last_stamp for one in large) + GRACE_MS)
         return min(times, default=None)
 
-    def compacted(self, settings: Settings, stamp: int, *, disk_full: bool = False, grace: bool = False) -> History:
-        """Drop expired pins, and the oldest spans until the rest is within the limits."""
+    def compacted(
+        self, settings: Settings, stamp: int, *, disk_full: bool = False, grace: bool = False, ages_from: int = 0
+    ) -> History:
+        """Drop expired pins, and the oldest spans until the rest is within the limits. No span counts as older than
+        `ages_from` (maintenance.CorrectTime)."""
         live = replace(self, pins=tuple(pin for pin in self.pins if pin.until > stamp)).trimmed()
         size_max = settings.history_bytes + (0 if disk_full else PINNED_BYTES_MAX)
         floor, size = live.floor(), live.size
@@ -210,7 +222,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         counted = size - sum(spared.values())
         while spans:
             span = spans[-1]
-            due = counted > settings.history_bytes or span.last_stamp + settings.history_ms <= stamp
+            due = counted > settings.history_bytes or max(span.last_stamp, ages_from) + settings.history_ms <= stamp
             if size <= size_max and len(spans) <= SPANS_MAX and (not due or live._is_pinned(span)):
                 break
             size -= spans.pop().size

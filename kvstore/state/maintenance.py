@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.state.history import Settings
 from kvstore.state.timeline import Timeline
@@ -60,4 +61,21 @@ class DeleteMore(msgspec.Struct, array_like=True, tag=21, frozen=True, forbid_un
     """Continues the large delete in progress, if there is one (large_delete.py)."""
 
 
-Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore
+class CorrectTime(msgspec.Struct, array_like=True, tag=22, frozen=True, forbid_unknown_fields=True):
+    """Adopts the corrections of the store's time, unless the shard has them, and skips to the corrected time.
+
+    Wrong clocks leave the shards at different times, and all must join the one that is furthest ahead. The skip must
+    not count as age: pins are postponed by it, and the retention of history and stored results begins again.
+    """
+
+    corrections: Corrections
+    stamp: int  # the corrected time of the proposal
+
+    @property
+    def order(self) -> tuple[int, int]:
+        return self.corrections.last.stamp, self.stamp
+
+
+NEVER_CORRECTED = CorrectTime(Corrections(), 0)
+
+Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore | CorrectTime

@@ -129,8 +129,9 @@ class Recorder:
             else:
                 current = self.history_or_empty()
                 self.history = new = current.extended(
-                    shard, settings, after=log.after, upto=revision, stamp=stamp, size=size, grace=log.divides
-                )
+                    shard, settings, after=log.after, upto=revision, stamp=stamp, size=size, grace=log.divides,
+                    ages_from=executor.corrected.stamp,
+                )  # fmt: skip
                 self._room, self._stamp_max, self._revision_max = new.headroom(shard, settings)
                 self._version = shard.version
         if log is not None and self.observer is not None and revision > log.after:
@@ -154,7 +155,8 @@ class Recorder:
             disk_full = isinstance(step, Compact) and step.keep_bytes > 0
             grace = self._executor.rules >= RULES_0_4
             history = self.history_or_empty().timed(self._executor.stamp) if grace else self.history_or_empty()
-            self.history = history.compacted(settings, self._executor.stamp, disk_full=disk_full, grace=grace)
+            stamp, ages_from = self._executor.stamp, self._executor.corrected.stamp
+            self.history = history.compacted(settings, stamp, disk_full=disk_full, grace=grace, ages_from=ages_from)
         self.begin_changes()
         if settings is not None and settings.etcd:
             self._executor.raise_revision(1)  # that of an empty etcd
@@ -169,8 +171,9 @@ class Recorder:
         assert settings is not None
         if size:
             self.history = history.extended(
-                shard, settings, after=revision - 1, upto=revision, stamp=stamp, size=size, grace=True
-            )
+                shard, settings, after=revision - 1, upto=revision, stamp=stamp, size=size, grace=True,
+                ages_from=executor.corrected.stamp,
+            )  # fmt: skip
         else:
             self.history = History.empty(shard, revision).timed(stamp)
         if self.observer is not None:

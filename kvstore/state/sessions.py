@@ -3,8 +3,8 @@
 A result is dropped when the client's `low` passes it, when it expires, or when the table is full. Eviction takes the
 oldest first and raises `floor`, so a retry of an evicted mutation is rejected rather than executed twice.
 
-Invariant: every result ever stored is still present, or has seq < `low`, or has issued_at <= max(floor, stamp -
-           window). A session is dropped only when this stays true for all its results.
+Invariant: every result ever stored is still present, or has seq < `low`, or has issued_at <= `horizon`. A session
+           is dropped only when this stays true for all its results.
 Invariant: expiry and eviction follow (issued_at, session, seq) exactly, so the content depends only on the log.
 Invariant: sessions are copy-on-write (`_own`), so splits and merges share them instead of copying results. A flush
            gives up ownership in the same way, so another thread can encode them later.
@@ -83,6 +83,7 @@ class Sessions:
         "_owner",
         "_unsaved",
         "_visits",
+        "ages_from",
         "answer_bytes",
         "answer_bytes_over",
         "answers",
@@ -95,6 +96,7 @@ class Sessions:
     def __init__(self, limits: StateLimits, floor: int, *, answers_over: int = 0, answer_bytes_over: int = 0) -> None:
         self.limits = limits
         self.floor = floor
+        self.ages_from = 0  # no result expires within the window after this stamp; see maintenance.CorrectTime
         self.answers_over = answers_over  # extra allowance after a merge; shrinks with every entry
         self.answer_bytes_over = answer_bytes_over
         self.table: dict[bytes, Session] = {}
@@ -117,6 +119,7 @@ class Sessions:
         )
         self._owner = object()  # shared sessions have no owner
         child.table = dict(self.table)
+        child.ages_from = self.ages_from
         child.answers = self.answers
         child.answer_bytes = self.answer_bytes
         child._filed = {at: dict(filed) for at, filed in self._filed.items()}
@@ -146,6 +149,10 @@ class Sessions:
         self._expired_slice = -1  # the other table's expiry may lag
         self.answers_over = max(0, self.answers + len(self.table) - self.limits.answers_max)
         self.answer_bytes_over = max(0, self.answer_bytes - self.limits.answer_bytes_max)
+
+    def restart_ages(self, stamp: int, *, horizon: int) -> None:
+        """Keep all results for a window from `stamp`. The floor takes over the horizon, which must never fall."""
+        self.ages_from, self.floor = stamp, max(self.floor, horizon)
 
     def _take_in(self, others: dict[bytes, Session]) -> None:
         """Merge overlapping tables. Most common sessions are shared since a split, or equal copies from disk."""
@@ -192,7 +199,8 @@ class Sessions:
 
     def horizon(self, stamp: int) -> int:
         """Results issued at or before this time may have expired or been evicted."""
-        return max(self.floor, stamp - self.limits.window_ms)
+        expired = stamp - self.limits.window_ms
+        return max(self.floor, expired) if expired >= self.ages_from else self.floor
 
     def count_after(self, stamp: int) -> int:
         """Roughly how many sessions have only results dated later. Replicas may differ, so apply must not use it."""
@@ -287,7 +295,7 @@ class Sessions:
         self._visits.clear()
         limits = self.limits
         expired = (stamp - limits.window_ms) // SLICE_MS
-        if expired > self._expired_slice:
+        if expired > self._expired_slice and stamp - limits.window_ms >= self.ages_from:
             self._expire(expired)
         if self.answers_over or self.answer_bytes_over:
             self.answers_over = _drawn_in(self.answers_over, limits.answers_max)

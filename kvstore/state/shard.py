@@ -45,7 +45,16 @@ from kvstore.state.dispatch import dispatch
 from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
-from kvstore.state.maintenance import RULES_0_4, Compact, Configure, DeleteMore, Expire, ExpireLeases
+from kvstore.state.maintenance import (
+    NEVER_CORRECTED,
+    RULES_0_4,
+    Compact,
+    Configure,
+    CorrectTime,
+    DeleteMore,
+    Expire,
+    ExpireLeases,
+)
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reader import read, scan_page
 from kvstore.state.recorder import Recorder
@@ -121,6 +130,7 @@ class ShardState:
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings, self._executor.rules = meta.settings, meta.rules
         self._executor.deletion = meta.deletion
+        self._executor.corrected = meta.corrected or NEVER_CORRECTED
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
@@ -128,6 +138,7 @@ class ShardState:
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
         )
+        self._sessions.ages_from = self.corrected.stamp
         self._once = ExactlyOnce(self._executor, self._sessions, self._recorder)
 
     @classmethod
@@ -167,6 +178,14 @@ class ShardState:
     @property
     def revision(self) -> int:
         return self._executor.revision
+
+    @property
+    def corrected(self) -> CorrectTime:
+        return self._executor.corrected
+
+    @property
+    def _stored_correction(self) -> CorrectTime | None:
+        return self.corrected if self.corrected.stamp else None
 
     @property
     def settings(self) -> Settings | None:
@@ -267,7 +286,7 @@ class ShardState:
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
-        settings, rules, deletion = executor.settings, executor.rules, executor.deletion
+        settings, rules, deletion, corrected = executor.settings, executor.rules, executor.deletion, executor.corrected
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -283,6 +302,7 @@ class ShardState:
         except BaseException:
             executor.roll_back()
             executor.settings, executor.rules, executor.deletion = settings, rules, deletion
+            executor.corrected = corrected
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -290,9 +310,17 @@ class ShardState:
         self.stamp, self._pins_paused = stamp, False
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
         self._sessions.end_entry(stamp)
+        if executor.corrected is not corrected:
+            self._skip_to(executor.corrected.stamp)
         if recorder.observer is not None:
             recorder.publish()
         return results
+
+    def _skip_to(self, stamp: int) -> None:
+        self._sessions.restart_ages(stamp, horizon=self._sessions.horizon(self.stamp))
+        if stamp > self.stamp and self.history is not None:
+            self._recorder.postpone_pins(self.stamp, stamp - self.stamp)
+        self.stamp = max(self.stamp, stamp)
 
     def _maintain(self, command: Maintain) -> None:
         for step in command.steps():
@@ -302,6 +330,9 @@ class ShardState:
                     self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
             elif isinstance(step, DeleteMore):
                 self._delete_more()
+            elif isinstance(step, CorrectTime):
+                if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
+                    self._executor.corrected = step
             elif self.deletion is not None and isinstance(step, Expire | ExpireLeases):
                 pass  # it would take a revision; the leader repeats it afterwards
             elif isinstance(step, ExpireLeases):
@@ -365,6 +396,7 @@ class ShardState:
             leases=self.leases.split(),
             locks=self.locks.split(user_bounds(right)[0]),
             rules=self.rules,
+            corrected=self._stored_correction,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -442,12 +474,16 @@ class ShardState:
         executor = self._executor
         executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
         executor.rules = max(self.rules, source.rules)
+        executor.corrected = max(self.corrected, source.corrected, key=lambda one: one.order)
+        if ages_from := self.corrected.stamp:
+            horizon = max(half._sessions.horizon(half.stamp) for half in (self, source))
+            self._sessions.restart_ages(ages_from, horizon=horizon)
         if executor.settings is not None:
             history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
             grace = executor.rules >= RULES_0_4
             stamp = max(self.stamp, source.stamp)
             history = history.timed(stamp) if grace else history
-            self._recorder.history = history.compacted(executor.settings, stamp, grace=grace)
+            self._recorder.history = history.compacted(executor.settings, stamp, grace=grace, ages_from=ages_from)
         lower, higher = sorted((self, source), key=lambda half: half.revision)
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
@@ -589,6 +625,7 @@ class ShardState:
             rules=self.rules,
             pins_paused=self._pins_paused,
             deletion=self.deletion,
+            corrected=self._stored_correction,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

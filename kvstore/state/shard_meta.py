@@ -18,6 +18,7 @@ from kvstore.state.deletion import Deletion
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import LeasesMeta
 from kvstore.state.locks import LocksMeta
+from kvstore.state.maintenance import CorrectTime
 from kvstore.state.timers import TimersMeta
 from raft.types import ConfState
 
@@ -96,6 +97,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     rules: int = 0  # see maintenance.RULES_0_4
     pins_paused: bool = False  # the leader has changed since `stamp`
     deletion: Deletion | None = None  # the large delete in progress
+    corrected: CorrectTime | None = None  # the last one that took effect
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

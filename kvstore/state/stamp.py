@@ -9,7 +9,8 @@ applied long after creation, as during replay, and would then hold the clock far
 earlier one arrived as far apart as they were created.
 
 Invariant: `next` is never below an applied timestamp, or one that it issued and that may still be applied.
-Invariant: a timestamp exceeds an earlier trusted one by at most twice the real time between them.
+Invariant: a timestamp exceeds an earlier trusted one by at most twice the real time between them, unless the
+           store's time was corrected meanwhile.
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ class _Anchor(msgspec.Struct, frozen=True, gc=False):
 class StampClock:
     """The timestamp source of one running replica."""
 
-    __slots__ = ("_applied", "_given", "_jumping", "_probe", "_trusted", "jumps", "last")
+    __slots__ = ("_applied", "_corrected", "_given", "_jumping", "_probe", "_trusted", "jumps", "last")
 
     def __init__(self, stamp: int, boot_ms: int) -> None:
         """`stamp` is the loaded state's timestamp, of unknown age, or 0 if it has none."""
         self.last = stamp  # ms; highest timestamp applied, or issued and not known to be lost
         self.jumps = 0  # times the wall clock was seen to leave the bounds; for a metric
         self._jumping = False
+        self._corrected = 0  # see `on_applied`
         self._applied = _Anchor(stamp, 2 * stamp, boot_ms)  # last remote timestamp and when it was applied
         self._trusted: _Anchor | None = None  # last timestamp with a known creation time
         self._probe: _Anchor | None = None  # remote timestamp awaiting a second one to confirm it
@@ -50,6 +52,7 @@ class StampClock:
         """Copy the clock and its bounds for a split child, without timestamps issued but not yet applied."""
         child = StampClock(self._applied.stamp, self._applied.boot_ms)
         child._applied, child._trusted, child._probe = self._applied, self._trusted, self._probe
+        child._corrected = self._corrected
         child.last = max(self._applied.stamp, self._trusted.stamp if self._trusted else 0)
         return child
 
@@ -73,8 +76,10 @@ class StampClock:
         self.last = stamp
         return stamp
 
-    def on_applied(self, stamp: int, boot_ms: int) -> None:
-        """Record the timestamp of an applied entry from any leader."""
+    def on_applied(self, stamp: int, boot_ms: int, corrected: int = 0) -> None:
+        """Record the timestamp of an applied entry from any leader, and that of the shard's last CorrectTime."""
+        if corrected != self._corrected:  # the shard has skipped, so earlier timestamps no longer bound the next
+            self._corrected, self._trusted, self._probe = corrected, None, None
         given = self._given
         while given and given[0].stamp < stamp:
             given.popleft()

@@ -1,6 +1,7 @@
 """Reads a shard's history by time: the revision at a time, and a range's changes with their times.
 
-Under the rules of 0.4, a block holds its entry's timestamp in place of a create revision. Older blocks hold 0.
+Under the rules of 0.4, a block holds its entry's timestamp in place of a create revision. Older blocks hold 0. Reads
+and their results have real times, so each timestamp is converted as it is read (base/time_corrections.py).
 
 Invariant: a key's timestamps never decrease, through splits and merges too. Its blocks can therefore be bisected.
 Invariant: each read covers keys that all have the same spans, so it follows one sequence of blocks.
@@ -14,6 +15,7 @@ from typing import Final
 
 from kvstore.base.errors import Code
 from kvstore.base.key_ranges import overlap
+from kvstore.base.times import format_ms
 from kvstore.operations import Change, Failure
 from kvstore.operations.past import (
     NEWEST,
@@ -48,6 +50,8 @@ class TimeReader(HistoryReader):
         super().__init__(shard.store, history, shard.prefix, shard.revision)
         self._shard = shard
         self._since = history.since
+        self._corrections = shard.corrected.corrections
+        self._real = self._corrections.real
 
     def read(self, read: PastRead, now_ms: int) -> TimeResolved | RangeChanges | PageAt | Failure | None:
         if not self._since or self._shard.settings is None:
@@ -67,11 +71,12 @@ class TimeReader(HistoryReader):
         """An etcd client's compaction may have shortened the first span. Apply does not read up to which time."""
         if self._compaction and self._spans and (span := self._spans[0]).first_stamp < self._since:
             block = self._block_after(span, span.after)
-            return max(self._since, (block.create_revision if block else span.last_stamp) + 1)
-        return self._since
+            return self._real(max(self._since - 1, block.create_revision if block else span.last_stamp)) + 1
+        return self._real(self._since - 1) + 1
 
     def _scan(self, scan: ScanPast, bounds: tuple[bytes, bytes], now_ms: int) -> PageAt | Failure | None:
-        if scan.time_ms < self._since or any(scan.revision < floor for _, _, floor in self._floor.within(*bounds)):
+        is_old = scan.time_ms <= self._real(self._since - 1)
+        if is_old or any(scan.revision < floor for _, _, floor in self._floor.within(*bounds)):
             return Failure(int(Code.COMPACTED), f"{too_old(scan.time_ms, self._oldest_ms())}.")
         if scan.revision > self._revision:
             return self.refusal(*bounds, scan.revision)
@@ -81,35 +86,50 @@ class TimeReader(HistoryReader):
         page = page_at(scan, bounds, self._shard, overlay)
         for at, (ttl_ms, lease) in enumerate(page.lifetimes):
             if ttl_ms and (old := overlay.replaced.get(page.items[at].key)):  # part of the TTL has passed since then
-                page.lifetimes[at] = max(1, ttl_ms - max(0, now_ms - old.stamp)), lease
+                passed_ms = min(now_ms - old.stamp, self._real(now_ms) - self._real(old.stamp))  # either may skip
+                page.lifetimes[at] = max(1, ttl_ms - max(0, passed_ms)), lease
         return page
 
-    def _resolve(self, read: ResolveTime, bounds: tuple[bytes, bytes], now_ms: int) -> TimeResolved:
+    def _resolve(self, read: ResolveTime, bounds: tuple[bytes, bytes], now_ms: int) -> TimeResolved | Failure:
         spans, cursor = self._first_keys(bounds, read.time_ms)
         revision = self._last_before(spans[0], Mark(read.time_ms)) if spans else self._revision
-        return TimeResolved(revision, self._oldest_ms(), now_ms, cursor)
+        if self._corrections.made:
+            block = self._block_after(spans[0], revision) if spans else None
+            if correction := self._corrections.doubts(read.time_ms, block.create_revision if block else 0):
+                return Failure(
+                    int(Code.COMPACTED),
+                    f"The state at {format_ms(read.time_ms)} is unknown, because the store's time was wrong then. "
+                    f"Choose a time before the clocks went wrong, or after {format_ms(correction.time_ms)}.",
+                )
+        return TimeResolved(revision, self._oldest_ms(), self._real(now_ms), cursor)
 
     def _first_keys(self, bounds: tuple[bytes, bytes], time_ms: int) -> tuple[list[Span], bytes | None]:
         """The first key's spans that reach the time, and the first key of the range that has other such spans."""
-        spans = [one for one in self._spans if one.last_stamp >= time_ms and overlap(*bounds, one.start, one.end)]
+        spans = [
+            one for one in self._spans if self._real(one.last_stamp) >= time_ms and overlap(*bounds, one.start, one.end)
+        ]
         start, end = bounds
         edges = [key for one in spans for key in (one.start, one.end) if start < key and (not end or key < end)]
         return [one for one in spans if one.start <= start], min(edges, default=None)
 
     def _last_before(self, span: Span, mark: Mark) -> int:
         """The revision at which the span's blocks that are wholly older than the mark end."""
-        if span.last_stamp < mark.time_ms:
+        if self._real(span.last_stamp) < mark.time_ms:
             return span.upto
-        if span.first_stamp > mark.time_ms and span.first_stamp >= self._since:  # so its blocks have timestamps
+        if self._begins_after(span, mark):
             return span.after
         low, high = span.after, span.upto
         while low < high:
             block = self._block_after(span, middle := (low + high) // 2)
-            if block is not None and (block.create_revision, block.mod_revision) < mark[:2]:
+            if block is not None and (self._real(block.create_revision), block.mod_revision) < mark[:2]:
                 low = block.mod_revision
             else:
                 high = middle
         return low
+
+    def _begins_after(self, span: Span, mark: Mark) -> bool:
+        is_timed = span.first_stamp >= self._since
+        return is_timed and self._real(span.first_stamp) > mark.time_ms
 
     def _block_after(self, span: Span, revision: int) -> Record | None:
         """The next block or index. This is not charged to the budget, so that a search never uses it up."""
@@ -149,7 +169,7 @@ class TimeReader(HistoryReader):
             if (top := self._top(span, first)) == span.after:
                 continue
             for block in self._blocks(span, span.after, down_from=top):
-                stamp, last = block.create_revision, block.mod_revision
+                stamp, last = self._real(block.create_revision), block.mod_revision
                 if block.version == INDEX:
                     yield from self._walk_parts(Divided(span.origin, block), stamp, start, end, first)
                 elif shared in block.value or self._budget <= len(block.value) // SEARCH_DISCOUNT:
@@ -177,10 +197,10 @@ class TimeReader(HistoryReader):
     def _top(self, span: Span, first: Mark) -> int:
         """The last revision of the span's newest block that reaches the mark, or else `span.after`."""
         top = self._last_before(span, first)
-        if span.first_stamp > first.time_ms and span.first_stamp >= self._since:
+        if self._begins_after(span, first):
             return top
         block = self._block_after(span, top)
-        if block is None or block.create_revision != first.time_ms:
+        if block is None or self._real(block.create_revision) != first.time_ms:
             return top
         lowest = block.mod_revision if block.version else decode_block(block.value)[0].revision
         return block.mod_revision if lowest <= first.revision else top

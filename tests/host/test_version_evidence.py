@@ -10,7 +10,7 @@ from kvstore.host.version_evidence import learn_from_entries, learn_from_snapsho
 from kvstore.operations import Put, encode
 from kvstore.state.command import BarMerge, FingerprintedWrite, Maintain, Write, encode_payload
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate, Configure
+from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4, RULES_0_5, Activate, Configure
 from kvstore.storage.protocol import LogWrite
 from raft import Entry, EntryKind
 
@@ -34,6 +34,9 @@ def test_only_new_commands_raise_the_version() -> None:
     assert persisted == ["0.3.0", "0.4.0"]
     append(encode_payload(1, [Maintain.of(1, [Activate(Settings(1, 1, 1), RULES_0_5)])]))
     assert persisted == ["0.3.0", "0.4.0", "0.5.0"]
+    version = ClusterVersion("0.4.0")
+    append(encode_payload(1, [Maintain.of(1, [NEVER_CORRECTED])]))
+    assert version.text == "0.5.0"
 
 
 def test_snapshot_raises_the_version_at_most_to_this_release() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.base.time_corrections import Correction, Corrections
 from kvstore.operations import (
     Batch,
     BatchDone,
@@ -41,7 +42,7 @@ from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.deletion import Caller, Deletion, Sweep
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Checkpoint, Compact, Configure, DeleteMore, Expire
+from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, Expire
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
@@ -284,3 +285,8 @@ def test_a_large_delete() -> None:
     assert encode(deletion) == blob
     assert msgspec.msgpack.decode(blob, type=Deletion) == deletion
     assert bytes(Maintain.of(1, [DeleteMore()]).operations).hex() == "919115"
+
+
+def test_a_correction_of_the_time() -> None:
+    step = CorrectTime(Corrections((Correction(5, -2),)), 6)
+    assert bytes(Maintain.of(1, [step]).operations).hex() == "91931691919205fe06"
