@@ -310,6 +310,21 @@ def note_restore(*, restored: RestoredFrom) -> None: ...
 def set_restoring(*, name: str, restoring: bool) -> None: ...
 
 
+# -- the store's time ------------------------------------------------------------------------------------------------
+
+
+class TimeReport(Struct):
+    clocks_ms: list[int]  # the node's own, and its views of the majority's
+    corrected: int  # the stamp of the last correction that it knows
+    shards: list[tuple[int, int, int]]  # that it leads: id, next stamp minus clock, stamp of the last correction
+
+
+@operation(2.0, effect=False)
+def time_report() -> TimeReport: ...
+@operation(META_SECONDS_MAX)
+def correct_time(*, after: int, stamp: int, offset_ms: int) -> None: ...
+
+
 # -- policy ----------------------------------------------------------------------------------------------------------
 
 

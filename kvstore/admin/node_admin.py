@@ -37,6 +37,7 @@ from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import Call, Dispatcher, R
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
+from kvstore.admin.store_time import StoreTimeAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenants import TenantAdmin
 from kvstore.base.errors import (
@@ -87,6 +88,7 @@ class NodeAdmin:
         peers.deliver = self._detours.deliver
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.retention = Retention(host, peers, self.policy.cache)
+        self.store_time = StoreTimeAdmin(host, self, router, peers, gossip, self.policy)
         self.renewal_backlog = RenewalBacklog(router, peers)
         self._catch_up = CatchUp(host, peers, gossip)
         self.placement = PlacementAdmin(host, self, self._catch_up)
@@ -179,6 +181,7 @@ class NodeAdmin:
             *self.placement.handlers,
             *self.policy.handlers,
             *self.retention.handlers,
+            *self.store_time.handlers,
             *self.renewal_backlog.handlers,
             *self.defrag.handlers,
             *self._reports.handlers,

@@ -1,6 +1,7 @@
-"""The access policy: credentials and tenant limits, stored as records of the meta group.
+"""The access policy: credentials and tenant limits, stored as records of the meta group. The corrections of the
+store's time travel with it, since every node needs them too.
 
-Keys of the system keyspace: `policy/credentials/NAME`, `policy/tenants/NUMBER` and `policy/version`.
+Keys of the system keyspace: `policy/credentials/NAME`, `policy/tenants/NUMBER`, `policy/time` and `policy/version`.
 
 Invariant: every change rewrites `policy/version` in the same batch, by compare-and-set. That key's revision is the
            policy's version, so a higher version is always the newer policy.
@@ -18,6 +19,7 @@ import msgspec
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
 from kvstore.base.policy_document import Kind
+from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.meta.members import all_items
 from kvstore.operations import Batch, Cas, Delete, Get, Put
 from kvstore.state.history import Settings
@@ -25,6 +27,7 @@ from kvstore.state.shard import ShardState
 
 POLICY_BYTES_MAX = 2 * MIB  # every node holds the whole policy, and fetches it in one response
 _VERSION_KEY = b"policy/version"
+_TIME_KEY = b"policy/time"
 _CREDENTIALS = b"policy/credentials/"
 TENANTS_PREFIX = b"policy/tenants/"
 
@@ -87,6 +90,7 @@ class Policy(msgspec.Struct, frozen=True):
     version: int = 0
     credentials: dict[str, Credential] = {}  # by name
     tenants: dict[int, Tenant] = {}  # by keyspace number
+    corrections: Corrections = UNCORRECTED
 
 
 def hash_token(token: str) -> bytes:
@@ -103,10 +107,12 @@ def read_policy(meta: ShardState) -> Policy:
     def records(prefix: bytes) -> dict[str, bytes]:
         return {item.key[len(prefix) :].decode(): item.value for item in all_items(meta, prefix, prefix[:-1] + b"0")}
 
+    time = meta.get(_TIME_KEY)
     return Policy(
         policy_version(meta),
         {name: msgspec.msgpack.decode(data, type=Credential) for name, data in records(_CREDENTIALS).items()},
         {int(number): msgspec.msgpack.decode(data, type=Tenant) for number, data in records(TENANTS_PREFIX).items()},
+        UNCORRECTED if time is None else msgspec.msgpack.decode(time.value, type=Corrections),
     )
 
 
@@ -124,8 +130,9 @@ def policy_change(old: Policy, new: Policy) -> Batch:
     return Batch(0, writes)
 
 
-def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant]:
+def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant | Corrections]:
     return {
+        **({_TIME_KEY: policy.corrections} if policy.corrections.made else {}),
         **{_CREDENTIALS + name.encode(): one for name, one in policy.credentials.items()},
         **{TENANTS_PREFIX + b"%d" % number: one for number, one in policy.tenants.items()},
     }

@@ -13,6 +13,7 @@ import msgspec
 
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import ShardDescriptor
+from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.meta.keyspaces import KeyspaceRecord, encode_keyspace, keyspace_key
 from kvstore.meta.policy import Credential, Policy, Tenant, policy_change
 from kvstore.operations import Cas, Delete, Mutation, Put, Restore
@@ -24,6 +25,7 @@ class PolicySeen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: int = 0
     credentials: dict[str, str] = {}  # by name: a digest of the record
     tenants: dict[int, Tenant] = {}
+    corrections: Corrections = UNCORRECTED
 
     @classmethod
     def of(cls, policy: Policy) -> PolicySeen:
@@ -31,7 +33,7 @@ class PolicySeen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             name: hashlib.sha256(msgspec.msgpack.encode(one)).hexdigest()[:16]
             for name, one in policy.credentials.items()
         }
-        return cls(policy.version, digests, policy.tenants)
+        return cls(policy.version, digests, policy.tenants, policy.corrections)
 
 
 class RecordsSeen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -81,7 +83,10 @@ class RecordRepairs:
         """The log entries to append. Call once, after `add_keyspace`."""
         entries: list[list[Mutation]] = [[one] for one in self._records]
         if self._version > self._kept.policy.version:
-            entries += [[Restore(0, b"", self._version, [])], _writes(Policy(), Policy())]
+            entries += [
+                [Restore(0, b"", self._version, [])],
+                _writes(Policy(), Policy(corrections=self._newest.corrections)),
+            ]
             entries += [*self._tenant_entries(), *self._credential_entries()]
         return entries
 

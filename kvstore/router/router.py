@@ -32,6 +32,7 @@ from kvstore.base.errors import (
 )
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
@@ -391,7 +392,9 @@ class ShardRouter:
         routing = self._map.routing(since)
         nodes = tuple([(node.name, node.address) for node in routing.nodes])
         names = dict(self.keyspaces.numbers())
-        return Routes(0, routing.version, names, list(routing.routes), nodes, routing.whole, self.keyspaces.certain)
+        routes = Routes(0, routing.version, names, list(routing.routes), nodes, routing.whole, self.keyspaces.certain)
+        routes.corrections = self.time_corrections.made
+        return routes
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         return self._map.watch(version, wake, seconds=seconds)
@@ -401,6 +404,10 @@ class ShardRouter:
 
     def end_watches(self) -> None:
         self._map.close()
+
+    @property
+    def time_corrections(self) -> Corrections:
+        return self.environment.cluster_time.corrections
 
     def stamp_ms(self) -> int:
         """The time that a client derives `issued_at` from until a shard has responded to it."""
@@ -414,7 +421,7 @@ class ShardRouter:
             replicas = self._host.core.replicas.values()
             stamps = [one.stamp_now() for one in replicas if one.state is not None]
             applied = max([one.state.stamp for one in replicas if one.state is not None], default=0)
-            furthest = max(stamps, default=0) or environment.clock.wall_ms()
+            furthest = max(stamps, default=0) or environment.clock.wall_ms() + self.time_corrections.last.offset_ms
             self._stamps_ms = (environment.cluster_time.for_clients(stamps, applied), furthest)
             self._stamped_at_ms = now_ms
         return self._stamps_ms

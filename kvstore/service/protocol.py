@@ -16,6 +16,7 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
+from kvstore.base.time_corrections import Corrections
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.policy import Access, Alarm
 from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
@@ -217,6 +218,16 @@ class DataService(Protocol):
     def stamp_ms(self) -> int:
         """What a client should count `issued_at` from."""
 
+    @property
+    def time_corrections(self) -> Corrections: ...
+
+
+class StoreTime(Protocol):
+    """Implemented by `admin.store_time`."""
+
+    async def show(self) -> dict[str, Any]: ...
+    async def correct(self, offset_ms_min: int | None = None) -> dict[str, Any]: ...
+
 
 class Placement(Protocol):
     """Requests to the placement driver, from any node. Implemented by `admin.placement`."""
@@ -360,6 +371,8 @@ class Admin(Protocol):
     @property
     def placement(self) -> Placement: ...
 
+    @property
+    def store_time(self) -> StoreTime: ...
     @property
     def tenants(self) -> TenantActions: ...
     @property

@@ -25,6 +25,7 @@ from kvstore.base.errors import (
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, FRAME_COST_MAX, Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.operations import (
@@ -475,6 +476,10 @@ class Service:
 
     def stamp_ms(self) -> int:
         return self._router.stamp_ms()
+
+    @property
+    def time_corrections(self) -> Corrections:
+        return self._router.time_corrections
 
 
 class LocalLeader:

@@ -15,6 +15,7 @@ import msgspec
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KIB, SESSION_BYTES
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import Correction
 from kvstore.operations import Cas, Delete, Delta, Incr, Put, Result, SetTtl, TimedCas, TimedPut
 
 LINEARIZABLE = -1
@@ -190,6 +191,7 @@ class Routes(msgspec.Struct, array_like=True, tag=4):
     all_known: bool = True  # False: some keyspaces may be missing; ask another node
     filtered: bool = False  # only keyspaces that the caller has a grant for are listed
     etcd: tuple[int, ...] = ()  # the numbers of the listed keyspaces that are etcd keyspaces
+    corrections: tuple[Correction, ...] = ()  # of the store's time; all that the node knows
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

@@ -7,6 +7,7 @@ import msgspec
 import orjson
 import pytest
 
+from kvstore.base.time_corrections import UNCORRECTED, Correction, Corrections
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.meta.policy import Credential, Tenant, read_policy
 from kvstore.operations.leases import home_key
@@ -123,10 +124,11 @@ async def test_keys_end_with_a_lease_whose_shard_lost_them(tmp_path):
 async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_removed(tmp_path):
     directory = tmp_path / "n1"
 
-    async def set_credentials(**hashes):
+    async def set_credentials(corrections=UNCORRECTED, **hashes):
         credentials = {name: Credential(name, token_hash=value) for name, value in hashes.items()}
         leader = next(node for node in cluster.nodes.values() if node.host.leads(1))
-        policy = await leader.admin.policy.change(lambda old: msgspec.structs.replace(old, credentials=credentials))
+        changes = {"credentials": credentials, "corrections": corrections}
+        policy = await leader.admin.policy.change(lambda old: msgspec.structs.replace(old, **changes))
         await cluster.nodes["n1"].admin.policy.catch_up(policy.version)
         return policy.version
 
@@ -139,7 +141,8 @@ async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_remove
         await cluster.nodes["n1"].admin.tenants.update("orders", {"quota_bytes": 1 << 20})
         async with cluster.client(keyspace="orders") as client:
             await client.put(b"order", b"17")
-        version = await set_credentials(kept=b"1", rotated=b"4", created=b"5")
+        corrections = Corrections((Correction(1, 0),))
+        version = await set_credentials(corrections, kept=b"1", rotated=b"4", created=b"5")
         await stop_all(cluster)
         await roll_back(directory, tmp_path / "copy", 1)
         await recover(cluster, directory)
@@ -149,6 +152,7 @@ async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_remove
         node = cluster.nodes["n1"]
         policy = read_policy(node.host.core.replicas[1].state)
         assert policy.version > version
+        assert policy.corrections == corrections
         assert policy.credentials.keys() == {"kept", "rotated"}
         assert policy.tenants == {number: Tenant(quota_bytes=1 << 20)}
 

@@ -1,0 +1,203 @@
+"""Shows and corrects the store's time after most clocks were wrong (base/time_corrections.py).
+
+A correction takes the offset of the shard that is furthest ahead, because no shard can go back. It reaches the nodes
+with the policy, and each shard through its log (state/maintenance.py).
+
+Invariant: a correction is made only if all live members' clocks agree, and every shard has been measured.
+Invariant: success means that every shard and live member has the correction, and that all shards were measured again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.admin import calls
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.policy import PolicyAdmin
+from kvstore.base.errors import Conflict, KVError, Timeout, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.time_corrections import CORRECTIONS_MAX, Correction, Corrections
+from kvstore.base.times import format_ms
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.policy import Policy
+from kvstore.router.router import ShardRouter
+from kvstore.state.stamp import JUMP_MS
+
+RIGHT_MS = 2 * JUMP_MS  # clocks that agree can be this far apart, so a smaller difference is not corrected
+SETTLE_SECONDS = 10.0  # for elections, merges and thousands of hibernating shards
+POLL_SECONDS = 0.25
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Survey:
+    corrections: Corrections
+    offsets_ms: dict[int, int] = field(default_factory=dict)  # by shard: its next stamp minus the clock
+    obstacles: list[str] = field(default_factory=list)
+
+    @property
+    def ahead_ms(self) -> int:
+        return max([0, *(one - self.corrections.last.offset_ms for one in self.offsets_ms.values())])
+
+    @property
+    def behind_ms(self) -> int:
+        return max([0, *(self.corrections.last.offset_ms - one for one in self.offsets_ms.values())])
+
+    @property
+    def is_right(self) -> bool:
+        return not self.obstacles and max(self.ahead_ms, self.behind_ms) <= RIGHT_MS
+
+
+class StoreTimeAdmin:
+    """Implements `service.protocol.StoreTime`."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        node: NodeAccess,
+        router: ShardRouter,
+        peers: PeerClient,
+        gossip: Gossip,
+        policy: PolicyAdmin,
+    ) -> None:
+        self._host = host
+        self._environment = host.environment
+        self._time = host.environment.cluster_time
+        self._node = node
+        self._router = router
+        self._peers = peers
+        self._gossip = gossip
+        self._policy = policy
+        self.handlers = [
+            calls.time_report.handled_by(self._report_here),
+            calls.correct_time.handled_by(self._correct_here),
+        ]
+        policy.cache.listeners.append(self._publish)
+        self._publish()
+
+    def _publish(self) -> None:
+        self._time.corrections = (self._policy.cache.current or Policy()).corrections
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def show(self) -> dict[str, Any]:
+        self._require_version()
+        return self._describe(await self._survey())
+
+    async def correct(self, offset_ms_min: int | None = None) -> dict[str, Any]:
+        """Does nothing if the time is right, so it can be repeated. Raises KVError.
+
+        `offset_ms_min`: that of the cluster whose data was restored here, since times are stored in that data.
+        """
+        self._require_version()
+        await self._policy.refresh(calls.META_SECONDS_MAX)
+        survey = await self._settled()
+        if survey.obstacles:
+            raise Unavailable(f"the store's time was not corrected: {'; '.join(survey.obstacles)}")
+        last, offset_ms = survey.corrections.last, max(survey.offsets_ms.values())
+        if offset_ms_min is not None and offset_ms_min > last.offset_ms:
+            offset_ms = max(offset_ms, offset_ms_min)
+        elif survey.is_right:
+            return self._describe(survey) | {"corrected": False}
+        after = last.stamp
+        stamp = max(self._time.clock.wall_ms() + offset_ms, after + 1)
+        await self._node.at_leader(META_SHARD, calls.correct_time(after=after, stamp=stamp, offset_ms=offset_ms))
+        survey = await self._settled(stamp)
+        if not survey.is_right:
+            why = "; ".join(survey.obstacles) or "the shards' times still differ from the clocks"
+            raise Timeout(f"the correction is recorded, but not verified: {why}; repeat it")
+        return self._describe(survey) | {"corrected": True}
+
+    def _require_version(self) -> None:
+        version = self._environment.cluster_version
+        if not version.allows(Feature.TIME_CORRECTION):
+            raise Unavailable(version.refusal(Feature.TIME_CORRECTION))
+
+    async def _settled(self, corrected: int = 0) -> _Survey:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + SETTLE_SECONDS
+        while True:
+            survey = await self._survey(corrected)
+            if not survey.obstacles or loop.time() > deadline:
+                return survey
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _survey(self, corrected: int = 0) -> _Survey:
+        """Nodes and shards must have the last correction that this node knows, or the one with the given stamp."""
+        survey, environment = _Survey(self._time.corrections), self._environment
+        corrected = max(corrected, survey.corrections.last.stamp)
+        members = [view.member for view in self._gossip.members()]
+        others = [one for one in members if not one.is_gone and one.node != environment.node]
+
+        async def ask(name: str, address: str | None) -> None:
+            began_ms = environment.clock.wall_ms()
+            try:
+                report = await (self._peers.admin(address, calls.time_report()) if address else self._report_here())
+            except KVError:
+                survey.obstacles.append(f"{name} does not answer")
+                return
+            ended_ms = environment.clock.wall_ms()
+            if not all(began_ms - JUMP_MS <= one <= ended_ms + JUMP_MS for one in report.clocks_ms):
+                survey.obstacles.append(f"the clock of {name} disagrees with another node's")
+            if report.corrected != corrected:
+                survey.obstacles.append(f"{name} and another node know different corrections")
+            survey.offsets_ms |= {shard: offset_ms for shard, offset_ms, stamp in report.shards if stamp >= corrected}
+
+        await asyncio.gather(ask(environment.config.name, None), *(ask(one.name, one.address) for one in others))
+        routing = self._router.routing()
+        if missing := sorted({META_SHARD, *(route.id for route in routing.routes)} - survey.offsets_ms.keys()):
+            survey.obstacles.append(f"no up-to-date leader answers for {len(missing)} shards, such as {missing[0]}")
+        if not (routing.routes and routing.all_known):
+            survey.obstacles.append(f"{environment.config.name} does not know all shards yet")
+        survey.obstacles.sort()
+        return survey
+
+    def _describe(self, survey: _Survey) -> dict[str, Any]:
+        return {
+            "time": format_ms(self._time.clock.wall_ms()),
+            "right": survey.is_right,
+            "ahead_ms": survey.ahead_ms,
+            "behind_ms": survey.behind_ms,
+            "obstacles": survey.obstacles,
+            "corrections": [
+                {"time": format_ms(one.time_ms), "offset_ms": one.offset_ms} for one in survey.corrections.made
+            ],
+        }
+
+    # -- peer API handlers -------------------------------------------------------------------------------------------
+
+    async def _report_here(self) -> calls.TimeReport:
+        time = self._time
+        shards = [
+            (one.group, one.stamp_now() - time.clock.wall_ms(), one.state.corrected.corrections.last.stamp)
+            for one in self._host.core.replicas.values()
+            if one.leads is not None and one.state is not None
+        ]
+        clocks_ms = [self._environment.clock.wall_ms(), time.clock.wall_ms(), time.for_first_stamp()]
+        return calls.TimeReport(clocks_ms, time.corrections.last.stamp, shards)
+
+    async def _correct_here(self, *, after: int, stamp: int, offset_ms: int) -> None:
+        self._require_version()
+        new = Correction(stamp, offset_ms)
+
+        def edit(policy: Policy) -> Policy:
+            old = policy.corrections
+            if old.last == new:  # an earlier attempt
+                return policy
+            if old.last.stamp != after:
+                raise Conflict("another request has just corrected the store's time")
+            if len(old.made) >= CORRECTIONS_MAX:
+                raise Conflict(f"a cluster's time can be corrected {CORRECTIONS_MAX} times; restore into a new cluster")
+            return replace(policy, corrections=Corrections((*old.made, new)))
+
+        await self._policy.change(edit)
+        logger.warning("corrected the store's time: its offset from the clocks is now %+.3f s", offset_ms / 1_000)
