@@ -108,6 +108,7 @@ def _query_parameters(limits: Limits) -> Json:
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
         "partial": _query("partial", {"type": "boolean"}, "Succeed if the node can read from any shard."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
+        "timeOffset": _query("offset_ms", _POSITIVE, "Raise the offset to this, after a restore of corrected data."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
             "expect_base64",

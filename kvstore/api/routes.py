@@ -394,6 +394,12 @@ _CLUSTER = (
     Route("PATCH /v1/settings", Need.ADMIN, lambda api: api.placement.set_settings, "changeSettings",
           "Change settings atomically. Null restores the default.",
           _driver("Settings"), _ADMIN, body=_json("SettingChanges")),
+    Route("GET /v1/time", Need.MONITOR, lambda api: api.admin.time, "getTime",
+          "Compare the store's time in every shard with the nodes' clocks.",
+          _local("StoreTime"), _LIST),
+    Route("POST /v1/time/correct", Need.ADMIN, lambda api: api.admin.correct_time, "correctTime",
+          "Correct the store's time after most clocks were wrong, unless it is right.",
+          _ok("StoreTime", "The time is right."), _ADMIN, "timeOffset"),
 )
 
 _CREDENTIALS = (

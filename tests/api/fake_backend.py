@@ -18,6 +18,7 @@ from kvstore.base.errors import ERRORS, Code, Compacted, KVError, NotFound, Over
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import LongWork
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
+from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_edits import settings_of
@@ -339,6 +340,8 @@ class FakeRouter:
     def stamp_ms(self) -> int:
         return STAMP_MS
 
+    time_corrections = UNCORRECTED
+
 
 SHARD = {
     "id": 2,
@@ -557,6 +560,16 @@ class FakeArchives:
         return 1_700_000_000_000
 
 
+class FakeStoreTime:
+    async def show(self) -> dict[str, Any]:
+        now = "2026-03-01T14:05:00.000Z"
+        corrections = [{"time": now, "offset_ms": -5}]
+        return {"time": now, "right": True, "ahead_ms": 0, "behind_ms": 0, "obstacles": [], "corrections": corrections}
+
+    async def correct(self, offset_ms_min: int | None = None) -> dict[str, Any]:
+        return await self.show() | {"corrected": False}
+
+
 class FakeAdmin:
     """Implements `service.protocol.Admin`; remembers what it was asked for."""
 
@@ -565,6 +578,7 @@ class FakeAdmin:
         self.keyspaces = FakeKeyspaces(self)
         self.tenants = FakeTenants()
         self.archives = FakeArchives()
+        self.store_time = FakeStoreTime()
         self.observation = FakeObservation()
         self.backups = FakeBackups()
         self.credentials = credentials_in_memory(self.keyspaces)

@@ -24,6 +24,7 @@ from kvstore.api.rest.placement import is_host, member_or_host
 from kvstore.base.errors import Invalid, NotFound, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
+from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.service.protocol import Admin, DataService
 
 _ADMIN_BODY_BYTES_MAX = 64 * KIB
@@ -149,6 +150,16 @@ class AdminEndpoint:
         if "member" not in query_of(request, frozenset({"member"})):
             return own()
         return await self._admin.member_report(_member_of(request), path)
+
+    async def time(self, request: web.Request) -> web.Response:
+        query_of(request, _NO_PARAMETERS)
+        return document(request, await self._admin.store_time.show())
+
+    async def correct_time(self, request: web.Request) -> web.Response:
+        query = query_of(request, frozenset({"offset_ms"}))
+        offset_ms = integer_in(query, "offset_ms", 0, low=1, high=DURATION_SECONDS_MAX * 1_000)
+        await self._bodies.require_empty(request)
+        return document(request, await self._admin.store_time.correct(offset_ms or None))
 
     async def limits(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)

@@ -21,6 +21,7 @@ from aiohttp import web
 
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, SESSION_BYTES, TTL_MS_MAX, Limits
+from kvstore.base.time_corrections import Corrections
 from kvstore.operations import check_key
 from kvstore.wire.stream import LINEARIZABLE
 
@@ -183,7 +184,11 @@ def staleness_of(query: Mapping[str, bytes]) -> int:
     return integer_in(query, "max_staleness_ms", STALENESS_MS_DEFAULT, low=0, high=STALENESS_MS_MAX)
 
 
-def session_of(request: HasHeaders, keyspace: str) -> Session:
+def _issued_at(text: str, corrections: Corrections) -> int:
+    return min(max(1, corrections.issued_at(integer(text, ISSUED_AT_HEADER, low=1, high=INT64_MAX))), INT64_MAX)
+
+
+def session_of(request: HasHeaders, keyspace: str, corrections: Corrections) -> Session:
     """Derive a single-mutation session from Idempotency-Key. Every node derives the same one.
 
     `issued_at` is Kv-Issued-At, or 0 for the shard's current time. Once the stored result is evicted, a retry with that
@@ -200,5 +205,5 @@ def session_of(request: HasHeaders, keyspace: str) -> Session:
         id=blake2b(text, digest_size=SESSION_BYTES).digest(),
         seq=1,
         low=1,
-        issued_at=0 if issued is None else integer(issued, ISSUED_AT_HEADER, low=1, high=INT64_MAX),
+        issued_at=0 if issued is None else _issued_at(issued, corrections),
     )

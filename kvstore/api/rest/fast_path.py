@@ -174,7 +174,7 @@ class DataPath:
             if not OWN_HEADERS.isdisjoint(headers):
                 timeout_ms = timeout_of(message, {}, self._limits)
                 if method != "GET":
-                    session = session_of(message, keyspace)
+                    session = session_of(message, keyspace, self._service.time_corrections)
         except KVError:
             return False
         leader = service.leader_here(keyspace, key)

@@ -120,7 +120,7 @@ class KeyEndpoint:
         if lease and ttl_ms:
             raise Invalid("specify either ttl or lease")
         expected = expected_of(request, query)
-        session = session_of(request, keyspace)
+        session = session_of(request, keyspace, self._service.time_corrections)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         bytes_max = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)).value_bytes_max
         if "Expect" in request.headers and self._limits.value_bytes_max < (request.content_length or 0) <= bytes_max:
@@ -134,7 +134,7 @@ class KeyEndpoint:
         keyspace, key = address_of(request)
         query = query_of(request, WRITE_PARAMETERS)
         expected = expected_of(request, query)
-        session = session_of(request, keyspace)
+        session = session_of(request, keyspace, self._service.time_corrections)
         operation = conditional_delete(session.seq, key, expected)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         revision = await _write(call, operation, session, fence_in(query))
@@ -144,7 +144,7 @@ class KeyEndpoint:
         keyspace, key = address_of(request)
         query = query_of(request, INCR_PARAMETERS)
         refuse_conditions(request)
-        session = session_of(request, keyspace)
+        session = session_of(request, keyspace, self._service.time_corrections)
         delta = integer_in(query, "delta", 1, low=-INT64_MAX - 1, high=INT64_MAX)
         await self._bodies.require_empty(request)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
@@ -192,7 +192,7 @@ class KeyEndpoint:
     async def _change_ttl(self, request: web.Request, query: dict[str, bytes]) -> web.Response:
         keyspace, key = address_of(request)
         refuse_conditions(request)
-        session, ttl_ms = session_of(request, keyspace), ttl_in(query)
+        session, ttl_ms = session_of(request, keyspace, self._service.time_corrections), ttl_in(query)
         await self._bodies.require_empty(request)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         revision = await call.write(SetTtl(session.seq, key, ttl_ms), session)

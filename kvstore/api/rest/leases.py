@@ -62,7 +62,7 @@ class LeaseEndpoint:
         call, query = await self._begin(request, "ttl")
         if "ttl" not in query:
             raise Invalid("?ttl=SECONDS is required")
-        session, ttl_ms = _retryable_session(request), ttl_in(query)
+        session, ttl_ms = _retryable_session(request, self._service), ttl_in(query)
         # The id selects the shard that stores the result, so a retry must choose the same one.
         digest = blake2b(session.id + caller_of(request).name.encode(), digest_size=8).digest()
         lease = 1 + int.from_bytes(digest) % ((1 << 53) - 1)
@@ -114,7 +114,7 @@ class LeaseEndpoint:
 
     async def revoke(self, request: web.Request) -> web.Response:
         call, _ = await self._begin(request)
-        lease, session = _lease_of(request), _retryable_session(request)
+        lease, session = _lease_of(request), _retryable_session(request, self._service)
         revoked = await call.write(RevokeLease(session.seq, lease), session)
         assert type(revoked) is LeaseRevoked, f"a revocation returned {type(revoked).__name__}"
         if not revoked.done:
@@ -153,9 +153,9 @@ def _lease_of(request: web.Request) -> int:
     return integer(segment_of(request, 4), "a lease id", low=1, high=INT64_MAX)
 
 
-def _retryable_session(request: web.Request) -> Session:
+def _retryable_session(request: web.Request, service: DataService) -> Session:
     """Distinct from the sessions of other writes, whose results from 0.2 have no fingerprint to tell them apart."""
-    session = session_of(request, f"{_keyspace_of(request)}/leases")
+    session = session_of(request, f"{_keyspace_of(request)}/leases", service.time_corrections)
     return session if session.id else Session(secrets.token_bytes(SESSION_BYTES), seq=1, low=1, issued_at=0)
 
 

@@ -105,8 +105,17 @@ def _status_schemas() -> Json:
     optional["store_time"] = _object({"ahead_ms": _COUNT, "behind_ms": _COUNT}) | {
         "description": "Its largest distances from the clocks, in the shards that the node leads. Absent before 0.5."
     }
+    store_time = {
+        "time": _TEXT,
+        "right": {"type": "boolean", "description": "Whether every shard was measured, and follows the clocks."},
+        "ahead_ms": _COUNT,
+        "behind_ms": _COUNT,
+        "obstacles": {"type": "array", "items": _TEXT, "description": "What prevents a check or a correction."},
+        "corrections": {"type": "array", "items": _object({"time": _TEXT, "offset_ms": {"type": "integer"}})},
+    }
     return {
         "Status": _object({"name": _TEXT}, optional, closed=False),
+        "StoreTime": _object(store_time, {"corrected": {"type": "boolean"}}),
         "DiskFinding": _object(finding),
     }
 

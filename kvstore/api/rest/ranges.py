@@ -163,7 +163,7 @@ class RangeEndpoint:
         named = any(query.get(name) for name in ("prefix", "start", "end"))
         if named == everything:
             raise Invalid("specify either a range (prefix, start or end) or all=true to delete every key")
-        session = session_of(request, keyspace)
+        session = session_of(request, keyspace, self._service.time_corrections)
         span = span_of(query, reverse=False)
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, "write", span.start, span.end)

@@ -12,6 +12,7 @@ from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.base.errors import KVError, Timeout
 from kvstore.base.limits import SESSION_BYTES
+from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
 from kvstore.service.protocol import DataService
 
@@ -26,6 +27,10 @@ class RunStore:
         self._timeout_ms = timeout_ms
         self._deadline: float | None = None  # counts from the first operation, after the body has arrived
         self._written = False
+
+    @property
+    def time_corrections(self) -> Corrections:
+        return self._service.time_corrections
 
     @contextmanager
     def several_writes(self) -> Iterator[None]:

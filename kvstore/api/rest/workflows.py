@@ -32,6 +32,7 @@ from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, Limits
+from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.meta.policy import Access
 from kvstore.runs import control, queries, traces
 from kvstore.runs.keys import ROOT, prefix_end
@@ -53,7 +54,9 @@ class WorkflowEndpoint:
         self._ranges = ranges
         self._limits = limits
         self._bodies = bodies
-        self._now = SystemClock().wall_ms
+
+    def _now(self) -> int:
+        return SystemClock().wall_ms() + self._service.time_corrections.last.offset_ms
 
     async def listing(self, request: web.Request) -> web.Response:
         texts: list[bytes] = []
@@ -131,7 +134,7 @@ class WorkflowEndpoint:
 
 def _default_id(request: web.Request) -> str:
     """The id of a new run or signal. With an Idempotency-Key, every node derives the same one for a caller."""
-    return session_of(request, f"workflows/{caller_of(request).name}").id.hex() or secrets.token_hex(16)
+    return session_of(request, f"workflows/{caller_of(request).name}", UNCORRECTED).id.hex() or secrets.token_hex(16)
 
 
 def _refuse_idempotency_key(request: web.Request) -> None:
