@@ -60,7 +60,13 @@ BUGS = (
         name="fast-path-drops-the-key",
         says="The REST fast path ignores the Idempotency-Key, so a repeated put is applied again.",
         seen="classic",
-        patches=(Edit("kvstore.api.rest.fast_path:DataPath.begin", "session = session_of(message, keyspace)", "pass"),),
+        patches=(
+            Edit(
+                "kvstore.api.rest.fast_path:DataPath.begin",
+                "session = session_of(message, keyspace, self._service.time_corrections)",
+                "pass",
+            ),
+        ),
         world=Store("idempotence", (), _BRIEF),
     ),
 )
