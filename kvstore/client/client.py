@@ -28,6 +28,7 @@ from kvstore.base.errors import Conflict, Invalid, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import Corrections
 from kvstore.client import conditional, lease_calls, ranges
 from kvstore.client.answers import StaleRead, conflict_text, unexpected, value_of
 from kvstore.client.batch import (
@@ -213,6 +214,20 @@ class Client:
         Until a node has responded, this is the local clock. Like any wall clock, it can step in either direction.
         """
         return self._opened().runtime.store_time()
+
+    @property
+    def knows_time(self) -> bool:
+        """Whether a node has responded, so that `time` is no longer the local clock."""
+        return any(link.clock.offset is not None for link in self._opened().runtime.dispatcher.nodes)
+
+    def real_time(self) -> float:
+        """`time` as a time of day. They differ only after `kvctl time correct`."""
+        return self.time() - self.time_corrections.last.offset_ms / 1000
+
+    @property
+    def time_corrections(self) -> Corrections:
+        """Those that came with the routes. `real(ms)` converts a stored reading of `time` to a time of day."""
+        return self._opened().runtime.dispatcher.time_corrections
 
     @property
     def random(self) -> Random:

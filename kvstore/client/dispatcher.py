@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_VALUE_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.client.batcher import Batcher
 from kvstore.client.connection import ConnectionLost, Connector
 from kvstore.client.held import Key, key_of
@@ -105,6 +106,7 @@ class Dispatcher:
         self._loop = loop
         self._spawn = spawn
         self._members: list[str] = []  # HOST:PORT of the live nodes, as last reported
+        self.time_corrections = UNCORRECTED
         self._cluster: str | None = None  # cluster id from the first Welcome; a client never switches clusters
         self._foreign: KVError | None = None  # set if the latest welcome came from another cluster
 
@@ -591,6 +593,8 @@ class Dispatcher:
 
     def _on_routes(self, answer: Routes) -> bool:
         """Apply a routes response, and return whether it was usable."""
+        if answer.corrections and answer.corrections[-1] > self.time_corrections.last:
+            self.time_corrections = Corrections(answer.corrections)
         if not answer.whole:
             self._merge_routes(answer)
             return True

@@ -22,6 +22,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.shards import Route
+from kvstore.base.time_corrections import Corrections
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchOperation, BatchOperations
 from kvstore.client.client import LEASE_SECONDS, STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
@@ -179,6 +180,17 @@ class SyncClient:
     # -- time and randomness
     def time(self) -> float:
         return self._client.time()
+
+    @property
+    def knows_time(self) -> bool:
+        return self._client.knows_time
+
+    def real_time(self) -> float:
+        return self._client.real_time()
+
+    @property
+    def time_corrections(self) -> Corrections:
+        return self._client.time_corrections
 
     @property
     def random(self) -> Random:
