@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
+from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Item
 from kvstore.runs import envelope
 from kvstore.runs import keys as layout
@@ -51,8 +52,9 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
         _read(store, keys.publications, Published, leftover),
     )
     consumed = {entry.ref for entry in journal.values() if entry.kind == "signal"}
+    corrections = store.time_corrections
     return RunDetail(
-        **asdict(info_of(run)),
+        **asdict(info_of(run, corrections)),
         input=decode(envelope.from_input(arguments.value)) if arguments else None,
         result=decode(envelope.join(result.value, run.result_notes)) if result and run.status == "completed" else None,
         published={
@@ -62,12 +64,12 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
         },
         slot_holders=await _slot_holders(store, run),
         cancel_requested=any(message.kind == "cancel" for message in inbox.values()),
-        timeline=_timeline(journal.values(), decode),
+        timeline=_timeline(journal.values(), decode, corrections),
         signals=[
             SignalInfo(
                 id=one.id,
                 name=one.name,
-                sent_at=one.sent_at / 1000,
+                sent_at=corrections.real(one.sent_at) / 1000,
                 value=decode(one.value),
                 consumed=one.id in consumed,
                 rejected=one.error.message if one.error else None,
@@ -110,22 +112,24 @@ async def _slot_holders(store: Store, run: Run) -> list[str]:
     return [run_id for item in page.items if (run_id := layout.unescape(item.key.removeprefix(slots)))]
 
 
-def _timeline(journal: Iterable[Entry], decode: Callable[[bytes | None], Any]) -> list[TimelineEntry]:
+def _timeline(
+    journal: Iterable[Entry], decode: Callable[[bytes | None], Any], corrections: Corrections
+) -> list[TimelineEntry]:
     return [
         TimelineEntry(
             position=entry.position,
             kind=entry.kind,
             name=entry.name,
             status=entry.status,
-            started_at=entry.started_at / 1000,
-            finished_at=seconds(entry.finished_at),
-            due_at=seconds(entry.due_at),
+            started_at=corrections.real(entry.start_stamp) / 1000,
+            finished_at=seconds(entry.finished_at, corrections),
+            due_at=seconds(entry.due_at, corrections),
             attempts=entry.attempts,
             result=decode(entry.value) if entry.status == "completed" else None,
             error=entry.error,
             child=entry.ref if entry.kind == "child" else None,
         )
-        for entry in sorted(journal, key=lambda entry: entry.started_at)
+        for entry in sorted(journal, key=lambda entry: entry.start_stamp)
         if entry.kind not in ("unwind", GUARD)
     ]
 
@@ -157,7 +161,7 @@ async def list_runs(
             batch, items = items[:count], items[count:]
             for item, run in zip(batch, await asyncio.gather(*(_indexed(store, one) for one in batch)), strict=True):
                 if run and status in (None, run.status) and tags.items() <= run.tags.items():
-                    runs.append(info_of(run))
+                    runs.append(info_of(run, store.time_corrections))
                 if len(runs) == limit:
                     more = before or items or item is not batch[-1]
                     return RunPage(runs, _cursor(_place(item)) if more else None)

@@ -125,6 +125,12 @@ class Entry(Record, frozen=True):
     rules: int = 0  # see rules.py
     notes: bytes = b""  # of the value, but only while stored: see envelope.py
 
+    @property
+    def start_stamp(self) -> int:
+        """The store's time at the start. `started_at` of a `now` is its result instead, which is a real time: workers
+        of any release then replay the same value, whichever corrections they know."""
+        return self.due_at or self.started_at if self.kind == "now" else self.started_at
+
 
 class Message(Record, frozen=True):
     """An item of a run's inbox. It stays there after use: the journal records which ones were consumed."""

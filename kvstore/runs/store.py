@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.generations import leftover_test
@@ -16,6 +17,9 @@ from kvstore.runs.transitions import Stored
 
 class Store(Protocol):
     """One keyspace. A Client has these methods. `scan_page` reads from one shard."""
+
+    @property
+    def time_corrections(self) -> Corrections: ...
 
     async def get_record(self, key: bytes, /) -> Found | None: ...
 

@@ -1,4 +1,4 @@
-"""What users see of a run, in Python and as JSON. Times are Unix seconds, and payloads are decoded."""
+"""What users see of a run, in Python and as JSON. Times are real times in Unix seconds, and payloads are decoded."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.base.time_corrections import Corrections
 from kvstore.runs import envelope
 from kvstore.runs.records import FINISHED, Failure, Run, Status
 
@@ -76,21 +77,21 @@ class RunPage(msgspec.Struct):
     cursor: str | None  # None = finished
 
 
-def seconds(time: int | None) -> float | None:
-    return None if time is None else time / 1000
+def seconds(time: int | None, corrections: Corrections) -> float | None:
+    return None if time is None else corrections.real(time) / 1000
 
 
-def info_of(run: Run) -> RunInfo:
+def info_of(run: Run, corrections: Corrections) -> RunInfo:
     return RunInfo(
         id=run.id,
         name=run.name,
         status=run.status,
         version=run.version,
-        created_at=run.created_at / 1000,
-        updated_at=run.updated_at / 1000,
-        finished_at=run.updated_at / 1000 if run.status in FINISHED else None,
-        due_at=seconds(run.due_at),
-        expires_at=seconds(run.expires_at),
+        created_at=corrections.real(run.created_at) / 1000,
+        updated_at=corrections.real(run.updated_at) / 1000,
+        finished_at=seconds(run.updated_at if run.status in FINISHED else None, corrections),
+        due_at=seconds(run.due_at, corrections),
+        expires_at=seconds(run.expires_at, corrections),
         worker=run.worker or None,
         waiting_for=run.waiting_for or None,
         retries=run.retries,

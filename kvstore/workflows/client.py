@@ -9,6 +9,8 @@ from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
@@ -67,7 +69,8 @@ class Workflows(Recipe[C]):
         If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
         outcome, the error's `detail` is the id with which to repeat the call.
         """
-        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay, tags))
+        run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
+        run = _dated(run, options, await _stamp(kv, run.id))
         try:
             with tracing.starting(run) as run:
                 await self._create(kv, run, arguments)
@@ -95,14 +98,14 @@ class Workflows(Recipe[C]):
         """As `start`, but the run starts only if the transaction commits."""
         if not isinstance(txn, Transaction | SyncTransaction):
             raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
-        run, arguments = self._prepare(workflow, args, id, StartOptions(priority, delay, tags))
+        run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
         def write(existing: bytes | None) -> str:
             if existing is not None:
                 control.check_existing(run, existing)
                 return run.id
-            for put in create(run, arguments).then:
+            for put in create(_dated(run, options, self._now()), arguments).then:
                 assert isinstance(put, Put)
                 txn.put(put.key, put.value)
             return run.id
@@ -183,8 +186,9 @@ class Workflows(Recipe[C]):
         """
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         signal_id = self._random_id() if signal_id is None else signal_id
+        now = await _stamp(kv, id)
         try:
-            return await control.signal(kv, id, name, data, signal_id=signal_id, now=self._now())
+            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now)
         except KVError as error:
             if error.definite:
                 raise
@@ -194,7 +198,7 @@ class Workflows(Recipe[C]):
     @bridged
     async def cancel(self, kv: Client, id: str) -> bool:
         """Request cancellation, without waiting for it. Returns False if the run has already finished."""
-        return await control.cancel(kv, id, now=self._now())
+        return await control.cancel(kv, id, now=await _stamp(kv, id))
 
     @bridged
     async def retry(self, kv: Client, id: str, *, force: bool = False) -> None:
@@ -204,7 +208,7 @@ class Workflows(Recipe[C]):
         It also raises RunConflict if steps ran in response to the failure, or if a child was rolled back or deleted.
         `force=True` discards those results instead, so that those steps and children may run again.
         """
-        await control.retry(kv, id, now=self._now(), force=force)
+        await control.retry(kv, id, now=await _stamp(kv, id), force=force)
 
     @bridged
     async def delete(self, kv: Client, id: str, *, force: bool = False) -> bool:
@@ -212,7 +216,7 @@ class Workflows(Recipe[C]):
 
         `force=True` also deletes an unfinished run, without running its compensations.
         """
-        return await control.delete(kv, id, now=self._now(), force=force)
+        return await control.delete(kv, id, now=await _stamp(kv, id), force=force)
 
     async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
         await control.start(kv, run, arguments)
@@ -251,6 +255,17 @@ class Workflows(Recipe[C]):
 
     def _random_id(self) -> str:
         return f"{self._kv.random.getrandbits(96):024x}"
+
+
+async def _stamp(kv: Client, run_id: str) -> int:
+    """The store's time. A new client has only the local clock, which lacks the offset of a corrected cluster."""
+    if not kv.knows_time:
+        await kv.get_record(RunKeys(run_id).record)
+    return int(kv.time() * 1000)
+
+
+def _dated(run: Run, options: StartOptions, now: int) -> Run:
+    return options.apply(replace(run, created_at=now, updated_at=now, due_at=now))
 
 
 async def collect(

@@ -111,7 +111,7 @@ class _Done(Coroutine[Any, Any, None]):
 
 
 async def now() -> datetime:
-    """The store's time in UTC. A replay returns the same value."""
+    """The time in UTC, by the store's clock. A replay returns the same value."""
     entry = await running("now()").call("now", "", 0)
     return datetime.fromtimestamp(entry.started_at / 1000, UTC)
 

@@ -44,6 +44,7 @@ async def test_a_rare_tag_is_found_without_reading_other_runs(cluster, kv, runs)
     reads = []
 
     class Counting:
+        time_corrections = kv.time_corrections
         scan_page = kv.scan_page
 
         async def get_record(self, key):

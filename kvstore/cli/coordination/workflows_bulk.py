@@ -97,7 +97,7 @@ async def change_runs(target: Target, client: Client, selection: Selection, acti
     try:
         for start in range(0, len(rows), PARALLEL):
             batch = rows[start : start + PARALLEL]
-            errors += filter(None, await asyncio.gather(*(_change(row, statuses, action) for row in batch)))
+            errors += filter(None, await asyncio.gather(*(_change(client, row, statuses, action) for row in batch)))
             for row in () if target.json else batch:
                 click.echo(visible(f"{row.id}: {row.outcome}" + (f": {row.error}" if row.error else "")))
             if any(error.code not in _OF_ONE_RUN for error in errors[-PARALLEL:]):
@@ -135,9 +135,9 @@ async def _select(client: Client, selection: Selection, statuses: Collection[str
             return rows[::-1]
 
 
-async def _change(row: _Row, statuses: Collection[str], action: Action) -> KVError | None:
+async def _change(client: Client, row: _Row, statuses: Collection[str], action: Action) -> KVError | None:
     def check(run: Run) -> None:
-        if (run.name, run.created_at / 1000) != (row.name, row.created_at):
+        if (run.name, client.time_corrections.real(run.created_at) / 1000) != (row.name, row.created_at):
             raise _Changed("another run now has this id")
         if run.status not in statuses:
             raise _Changed(f"it is now {run.status}")

@@ -248,6 +248,8 @@ class Execution:
                 journal.add(
                     replace(entry, ref=child_id), transitions.create(replace(child, priority=run.priority), arguments)
                 )
+            elif call.kind == "now":  # see `Entry.start_stamp`
+                journal.add(replace(entry, started_at=self._kv.time_corrections.real(now), due_at=now))
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
         self._waiting[call] = None

@@ -136,7 +136,7 @@ class Journal:
 
     def ordered(self, entry: Entry) -> Entry:
         """The entry as the next outcome that workflow code sees."""
-        return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.started_at), rules=self.rules)
+        return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.start_stamp), rules=self.rules)
 
     def remember(self, entry: Entry) -> None:
         if (old := self.entries.get(entry.position)) is not None:
