@@ -54,6 +54,7 @@ KVCTL = {
     "defrag": "admin.defrag:defrag",
     "replicas": "admin.cluster:replicas",
     "settings": "admin.placement:settings",
+    "time": "admin.store_time:time",
     "certs": "admin.certs:certs",
     "bench": "benchmark.bench:bench",
 }

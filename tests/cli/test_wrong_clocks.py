@@ -1,6 +1,7 @@
-"""What doctor says after all clocks were wrong, and that its remedies work on real nodes."""
+"""What doctor says after all clocks were wrong, and that its remedy works on real nodes."""
 
-import asyncio
+import re
+import time
 
 import orjson
 import pytest
@@ -8,9 +9,10 @@ import pytest
 from kvstore.base.clock import SystemClock
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, WARNING
+from kvstore.recipes import Queue
 from kvstore.testing.polling import eventually
 from tests.api.sample_cluster import SampleCluster
-from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
+from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 from tests.cli.test_doctor import evidence
 from tests.cli.test_rewind import moment
 
@@ -33,8 +35,8 @@ def test_a_few_seconds_are_no_finding():
     [
         ({"ahead_ms": 60_000}, WARNING, "1m 0s ahead of", "2m 0s", []),
         ({"behind_ms": 60_000}, WARNING, "1m 0s behind", "1m 0s", []),
-        ({"ahead_ms": DAY_MS}, BAD, "1d 0h ahead of", "2d 0h", ["kvctl backup"]),
-        ({"behind_ms": DAY_MS}, BAD, "1d 0h behind", "1d 0h", ["stop all"]),
+        ({"ahead_ms": DAY_MS}, BAD, "1d 0h ahead of", "2d 0h", ["kvctl time"]),
+        ({"behind_ms": DAY_MS}, BAD, "1d 0h behind", "1d 0h", ["kvctl time"]),
     ],
 )
 def test_only_a_long_wait_gets_a_remedy(offsets, level, what, wait, remedy):
@@ -57,16 +59,6 @@ def set_clocks(monkeypatch):
     return lambda offset_ms: monkeypatch.setattr(SystemClock, "wall_ms", lambda clock: right(clock) + offset_ms)
 
 
-def restart(cluster):
-    async def all_at_once(local):
-        names = list(local.nodes)
-        await asyncio.gather(*map(local.stop, names))
-        await asyncio.gather(*map(local.start, names))
-        await local.wait_ready()
-
-    on_loop(cluster, all_at_once)
-
-
 def reported(ctl):
     found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     return [one["what"] for one in found if one["check"] == "store_time"]
@@ -82,30 +74,46 @@ def assert_time_is_right(cluster):
 
 
 @pytest.mark.slow
-def test_a_restore_into_a_new_cluster_corrects_a_time_that_is_ahead(set_clocks, tmp_path):
-    set_clocks(400 * DAY_MS + DAY_MS // 48)
-    with three_nodes() as old:
-        ctl = Kvctl(endpoints_of(old))
-        ctl("put", "brief", "value", "--ttl", "1h")
-        set_clocks(0)
-        eventually(lambda: reported(ctl) == ["the store's time is 400d 0h ahead of the nodes' clocks"])
-        ctl("backup", str(tmp_path / "backup"))
-    with three_nodes() as new, new.sync_client() as kv:
-        Kvctl(endpoints_of(new))("restore", str(tmp_path / "backup"))
-        assert kv.get("brief") == b"value"
-        assert 3_400 < kv.ttl("brief") <= 3_600
-        assert_time_is_right(new)
-
-
-@pytest.mark.slow
-def test_a_full_restart_corrects_a_time_that_is_behind(set_clocks):
-    set_clocks(-400 * DAY_MS - DAY_MS // 48)
+@pytest.mark.parametrize(("sign", "words"), [(1, "ahead of"), (-1, "behind")])
+def test_one_command_corrects_the_time(set_clocks, sign, words):
+    set_clocks(sign * (400 * DAY_MS + DAY_MS // 48))
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))
         ctl("put", "brief", "value", "--ttl", "1h")
         set_clocks(0)
-        eventually(lambda: reported(ctl) == ["the store's time is 400d 0h behind the nodes' clocks"])
-        restart(cluster)
+        eventually(lambda: reported(ctl) == [f"the store's time is 400d 0h {words} the nodes' clocks"])
+        assert f"400d 0h {words}" in ctl("time").stdout
+        # A shard without an entry since its election follows clocks that step forward, and the others skip to it.
+        offsets = r"345\d{5}s \(400d 0h\)" if sign > 0 else r"-345\d{5}s \(400d 0h\)|0s"
+        assert re.search(f"to an offset of ({offsets})", ctl("time", "correct").stdout)
         assert_time_is_right(cluster)
+        assert "follows the nodes' clocks" in ctl("time").stdout
+
+        before = moment()
+        ctl("put", "brief", "mistake")
+        ctl("rewind", "--prefix", "brief", "--to", before, "--yes")
+        ctl("workflows", "start", "nightly", "--id", "run", "--delay", "1h")
         with cluster.sync_client() as kv:
-            assert 3_400 < kv.ttl("brief") <= 3_600
+            assert (kv.get("brief"), kv.ttl("brief")) == (b"value", pytest.approx(3_500, abs=100))
+            assert kv.real_time() == pytest.approx(time.time(), abs=30)
+        run = orjson.loads(ctl("workflows", "show", "run", "-o", "json").stdout_bytes)
+        assert [run["created_at"], run["due_at"] - 3_600] == pytest.approx([time.time()] * 2, abs=30)
+        assert "run: skipped" not in ctl("workflows", "cancel", "--name", "nightly", "--yes").stdout
+
+
+@pytest.mark.slow
+def test_a_restored_delay_keeps_its_length_once_the_new_cluster_has_the_offset(tmp_path):
+    with three_nodes() as old:
+        ctl = Kvctl(endpoints_of(old))
+        ctl("time", "correct", "--offset", "8h")
+        ctl("queue", "put", "jobs", "job", "--delay", "1s")
+        ctl("backup", str(tmp_path / "backup"))
+    with three_nodes() as new, new.sync_client() as kv:
+        ctl = Kvctl(endpoints_of(new))
+        ctl("restore", str(tmp_path / "backup"))
+        assert Queue(kv, "jobs").claim(2) is None
+        for corrected in (True, False):
+            assert orjson.loads(ctl("time", "correct", "--offset", "8h", "-o", "json").stdout)["corrected"] == corrected
+        with new.sync_client() as later:
+            assert Queue(later, "jobs").claim(10) is not None
+        assert_time_is_right(new)

@@ -107,7 +107,7 @@ async def rewind(
             asks = bool(plan.writes) and not (yes or dry_run)
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
                 click.echo(line, err=target.json or (asks and not sys.stdout.isatty()))
-            for warning in _warnings(keyspace, past, plan, client.time()):
+            for warning in _warnings(keyspace, past, plan, client.real_time()):
                 note(f"warning: {warning}")
             document = _preview_json(target, past, plan, dry_run=dry_run)
             if asks:

@@ -74,7 +74,7 @@ def from_history(client: Client, start: bytes, end: bytes, time: datetime) -> Pa
             if item.key != last:
                 last, expires = item.key, 0.0
                 if item.ttl is not None and not item.lease:
-                    expires = client.time() + (item.ttl if item.ttl > RUN_OUT_SECONDS else -1)
+                    expires = client.real_time() + (item.ttl if item.ttl > RUN_OUT_SECONDS else -1)
                 yield State(item.key, item.value, expires, item.lease)
 
     return Past("history", to_ms(time), states())

@@ -160,7 +160,7 @@ class Plan:
                 progress.advance(keys=BLOCK_ROWS, position=0)
 
     async def _add(self, then: State | None, now: State | None) -> None:
-        outcome = decide(then, now, self._selection, self._client.time())
+        outcome = decide(then, now, self._selection, self._client.real_time())
         if outcome in ACTIONS and then and then.lease and not await self._is_alive(then.lease):
             outcome = "expired"
         self.counts[outcome] += 1
@@ -196,7 +196,7 @@ async def present_states(client: Client, start: bytes, end: bytes) -> AsyncItera
     cursor: bytes | None = start
     while cursor is not None:
         page = await patiently(lambda: client.scan_page(start=cursor, end=end, ttls=True))  # noqa: B023
-        clock = client.time()
+        clock = client.real_time()
         for item, ttl_ms, lease in zip(page.items, page.ttls_ms, page.leases or [0] * len(page.items), strict=True):
             expires = clock + ttl_ms / 1_000 if ttl_ms and not lease else 0
             yield State(item.key, item.value, expires, lease, item.mod_revision)

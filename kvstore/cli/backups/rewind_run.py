@@ -67,7 +67,7 @@ class Rewind:
         return None
 
     async def _write(self, write: Write) -> str:
-        ttl = min(write.expires - self._client.time(), TTL_MS_MAX // 1_000) if write.expires else None
+        ttl = min(write.expires - self._client.real_time(), TTL_MS_MAX // 1_000) if write.expires else None
         if ttl is not None and ttl <= 0:
             return "expired"
         await self._client.cas(write.key, write.value, revision=write.revision, ttl=ttl, lease=write.lease or None)

@@ -90,24 +90,17 @@ class _Drift(NamedTuple):
     words: str
     catch_up: int  # seconds that it takes to make up one, at half or twice the real rate (state/stamp.py)
     why: str
-    remedy: str
 
 
 _DRIFTS = (
-    _Drift(
-        "ahead_ms", "ahead of", 2, "the clocks were ahead, or are behind now; it runs at half speed",
-        "kvctl backup DIR, and kvctl restore DIR into a new cluster",
-    ),
-    _Drift(
-        "behind_ms", "behind", 1, "the clocks were behind, or are ahead now; it runs at double speed",
-        "stop all nodes, then start them",
-    ),
-)  # fmt: skip
+    _Drift("ahead_ms", "ahead of", 2, "the clocks were ahead, or are behind now; it runs at half speed"),
+    _Drift("behind_ms", "behind", 1, "the clocks were behind, or are ahead now; it runs at double speed"),
+)
 
 
 def store_time(evidence: Evidence) -> Iterator[Finding]:
-    """Nodes measure against their clocks, which may be what is wrong. A remedy would then make the error permanent, so
-    it is offered only while the clocks at least agree."""
+    """Nodes measure against their clocks, which may be what is wrong. A correction would then adopt their error, so it
+    is offered only while the clocks at least agree."""
     reports = [status["store_time"] for status in evidence.statuses.values() if "store_time" in status]
     for drift in _DRIFTS:
         offset_ms = max([report[drift.field] for report in reports], default=0)
@@ -119,7 +112,7 @@ def store_time(evidence: Evidence) -> Iterator[Finding]:
         if any(clocks(evidence)):
             steps.append("kvctl doctor  # again, once the clocks agree")
         elif is_long:
-            steps.append(f"{drift.remedy}  # only if the clocks are right; first read docs/failures.md#wrong-clocks")
+            steps.append("kvctl time correct  # only if the clocks are right; see docs/failures.md#wrong-clocks")
         yield Finding(
             check="store_time",
             level=BAD if is_long else WARNING,

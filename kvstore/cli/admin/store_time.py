@@ -1,0 +1,62 @@
+"""kvctl time: compare the store's time with the nodes' clocks, and correct it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from kvstore.cli.durations import parse_seconds
+from kvstore.cli.render import duration_text, print_json
+from kvstore.cli.target import Target, kvctl_command, run, target_of
+
+CORRECT_SECONDS = 45.0  # the node waits for the shards before and after the change
+
+
+@click.group(invoke_without_command=True, short_help="Show or correct the store's time.")
+@click.pass_context
+def time(context: click.Context) -> None:
+    """Compare the store's time in every shard with the nodes' clocks, or correct it."""
+    if context.invoked_subcommand is None:
+        target = target_of(context)
+        run(target, lambda: _show(target))
+
+
+async def _show(target: Target) -> None:
+    async with target.rest() as rest:
+        _print(target, await rest.get("/v1/time"))
+
+
+@time.command(epilog="\b\nExamples:\n  kvctl time\n  kvctl time correct")
+@click.option(
+    "--offset",
+    type=parse_seconds,
+    metavar="DURATION",
+    help="After a restore from a corrected cluster: raise the offset to the one that it had. This cannot be undone.",
+)
+@kvctl_command
+async def correct(target: Target, offset: int | None) -> None:
+    """Correct the store's time after most clocks were wrong.
+
+    First make sure that every host's clock is right: the command can check only that they agree. It returns once
+    every shard follows the clocks, and changes nothing if they already do.
+    """
+    query = f"?offset_ms={offset * 1_000}" if offset else ""
+    async with target.rest(seconds=CORRECT_SECONDS) as rest:
+        _print(target, await rest.change("POST", f"/v1/time/correct{query}"))
+
+
+def _print(target: Target, state: dict[str, Any]) -> None:
+    if target.json:
+        print_json(state)
+        return
+    for one in state["corrections"]:
+        seconds = round(one["offset_ms"] / 1_000)
+        click.echo(f"corrected at {one['time']}, to an offset of {seconds}s ({duration_text(abs(seconds))})")
+    for obstacle in state["obstacles"]:
+        click.echo(f"not checked: {obstacle}")
+    if state["right"]:
+        click.echo(f"the store's time follows the nodes' clocks, which show {state['time']}")
+    elif state["ahead_ms"] or state["behind_ms"]:
+        ahead, behind = (duration_text(state[field] / 1_000) for field in ("ahead_ms", "behind_ms"))
+        click.echo(f"shards are up to {ahead} ahead of and {behind} behind the clocks, which show {state['time']}")
