@@ -136,6 +136,22 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
         assert ["n3", "replacing"] in [line.lstrip("■ ").split()[:2] for line in table.splitlines()], table
 
 
+@pytest.mark.slow
+async def test_doctor_prefers_the_view_of_the_majority():
+    async with LocalCluster(nodes=3, **QUICK) as cluster:
+        await replicated(cluster)
+        await cluster.partition(["n1"], ["n2", "n3"])
+        await until(lambda: all(one.member.is_gone for one in others(cluster.nodes["n1"])))
+        ctl = Kvctl(",".join(map(cluster.address, ("n1", "n2", "n3"))))
+        output = (await asyncio.to_thread(ctl, "doctor", exit_code=1)).stdout
+    assert output.startswith("2 of 3 nodes alive")
+    assert "no quorum" not in output
+
+
+def others(node):
+    return [one for one in node.admin._gossip.members() if one.member.name != node.config.name]
+
+
 async def test_members_and_top_show_the_reasons_of_a_node_that_is_no_peer(monkeypatch):
     async with LocalCluster(nodes=2, labels={"host": "rack7"}, **QUICK) as cluster:
         ctl, sick = Kvctl(cluster.address("n1")), cluster.nodes["n2"].host

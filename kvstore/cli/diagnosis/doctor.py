@@ -131,9 +131,8 @@ def _skipped(evidence: Evidence) -> Iterator[Finding]:
 
 def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
     observed = evidence.observed
-    alive = sum(node.is_up for node in observed.nodes.values())
     shards = counted(len(evidence.groups), "shard")
-    click.echo(f"{alive} of {len(observed.nodes)} nodes alive, {shards}, seen from {observed.endpoint}")
+    click.echo(f"{observed.nodes_up} of {len(observed.nodes)} nodes alive, {shards}, seen from {observed.endpoint}")
     for finding in findings:
         mark, colour = MARKS[finding.level]
         click.echo()

@@ -6,7 +6,7 @@ Invariant: node and shard states are derived as in the dashboard's feed.js.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import count
@@ -138,6 +138,10 @@ class Observed:
         """The usage of the heaviest keyspaces, in that order. Nodes older than 0.4 send none."""
         return list(self.beat.get("keyspaces", ()))
 
+    @property
+    def nodes_up(self) -> int:
+        return sum(node.is_up for node in self.nodes.values())
+
     def take(self, event: str, body: dict[str, Any]) -> bool:
         """Apply an event. Returns True for a status update ("beat")."""
         if event == "hello":
@@ -257,7 +261,7 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
     return seen("draining", "warning") if row["draining"] else seen("alive", "good")
 
 
-async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
+async def watch(rest: Rest, *, again: bool = False, endpoints: Sequence[str] = ()) -> AsyncIterator[Observed]:
     """Yield the state after each status update, until the connection ends.
 
     With `again`, yield the last state marked as lost and reconnect. Raises CommandFailed if no endpoint ever answers.
@@ -269,7 +273,7 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
         for attempt in count(1):
             errors: list[BaseException] = []
             refusal: CommandFailed | None = None
-            for endpoint in rest.endpoints:
+            for endpoint in endpoints or rest.endpoints:
                 observed = Observed(endpoint, series=series)
                 try:
                     async for event, body in _events(session, endpoint):
@@ -299,9 +303,26 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
 
 
 async def look(rest: Rest, *, beats: int = 1) -> Observed:
-    """Return the state after `beats` updates; rates need two. Raises CommandFailed."""
+    """Return the state after `beats` updates; rates need two. Raises CommandFailed.
+
+    A node that sees no majority may be the one that is cut off, so the endpoints after it are asked too.
+    """
+    endpoints = tuple(dict.fromkeys(rest.endpoints))
+    best = last = await _look_at(rest, endpoints, beats)
+    while 2 * best.nodes_up <= len(best.nodes):
+        if not (others := endpoints[endpoints.index(last.endpoint) + 1 :]):
+            break
+        try:
+            last = await _look_at(rest, others, beats)
+        except CommandFailed:
+            break
+        best = max(best, last, key=lambda one: one.nodes_up)
+    return best
+
+
+async def _look_at(rest: Rest, endpoints: Sequence[str], beats: int) -> Observed:
     seen = 0
-    watching = watch(rest)
+    watching = watch(rest, endpoints=endpoints)
     try:
         async for observed in watching:
             seen += 1
