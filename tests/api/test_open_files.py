@@ -81,6 +81,8 @@ async def test_peers_and_monitoring_get_in_while_clients_fill_the_limit(
         for path, expected in (
             (b"/v1/kv/default/k", b"OVERLOADED"),
             (b"/v1/peer/raft", b"no such path"),  # it reached the application, which has no peer routes here
+            (b"/healthz", b"200 OK"),
+            (b"/readyz", b"503 Service Unavailable"),
             (b"/metrics", b"kvstore_http_connections_limit 1.0"),
         ):
             assert expected in await api.raw(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path)

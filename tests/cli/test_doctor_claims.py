@@ -148,6 +148,14 @@ async def test_doctor_prefers_the_view_of_the_majority():
     assert "no quorum" not in output
 
 
+async def test_top_passes_over_a_node_at_its_connection_limit():
+    async with LocalCluster(nodes=2, **QUICK) as cluster:
+        slots = cluster.nodes["n1"].http.runners[-1].slots
+        slots.budget = slots.budget._replace(clients=0)
+        ctl = Kvctl(f"{cluster.address('n1')},{cluster.address('n2')}")
+        assert "n2" in (await asyncio.to_thread(ctl, "top", "--once")).stdout
+
+
 def others(node):
     return [one for one in node.admin._gossip.members() if one.member.name != node.config.name]
 

@@ -128,6 +128,12 @@ def close_on_eof(request: web.BaseRequest) -> None:
         handler.front.close_on_eof()
 
 
+def is_over_limit(request: web.BaseRequest) -> bool:
+    """Whether the request came in on a reserved slot, because clients have taken all of theirs."""
+    handler = request.protocol
+    return isinstance(handler, BoundedHandler) and handler.front is not None and not handler.front.has_client_slot
+
+
 def disconnect(request: web.BaseRequest, reason: str) -> None:
     if isinstance(handler := request.protocol, BoundedHandler) and handler.front is not None:
         handler.front.disconnect(reason)

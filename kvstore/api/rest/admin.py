@@ -17,6 +17,7 @@ from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from kvstore.api.http.body import BodyReader, decode_json
+from kvstore.api.http.connection import is_over_limit
 from kvstore.api.http.encoding import document, route_json
 from kvstore.api.http.identity import AUTHENTICATOR, caller_of, principal_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
@@ -174,6 +175,8 @@ class AdminEndpoint:
         authenticator = request.app.get(AUTHENTICATOR)
         if authenticator is not None and authenticator.required and authenticator.policy.current is None:
             raise Unavailable("this node has not received the access policy yet")
+        if is_over_limit(request):
+            raise Unavailable("this node has reached its limit of client connections")
         partial = request.query.get("partial", "false")  # other parameters are ignored, as probes may add their own
         if partial not in ("true", "false"):
             raise Invalid("partial must be true or false")

@@ -283,7 +283,7 @@ async def watch(rest: Rest, *, again: bool = False, endpoints: Sequence[str] = (
                 except (aiohttp.ClientError, TimeoutError, OSError) as error:
                     errors.append(error)
                 except CommandFailed as failed:
-                    if not is_unavailable(failed):
+                    if not is_unavailable(failed) and failed.code != "OVERLOADED":  # as at its connection limit
                         raise
                     refusal = failed
                 if observed.beat and not again:
