@@ -316,6 +316,7 @@ def set_restoring(*, name: str, restoring: bool) -> None: ...
 class TimeReport(Struct):
     clocks_ms: list[int]  # the node's own, and its views of the majority's
     corrected: int  # the stamp of the last correction that it knows
+    clients_offset_ms: int  # the time that it gives to clients, minus the clock
     shards: list[tuple[int, int, int]]  # that it leads: id, next stamp minus clock, stamp of the last correction
 
 

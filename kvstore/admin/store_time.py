@@ -137,6 +137,7 @@ class StoreTimeAdmin:
         corrected = max(corrected, survey.corrections.last.stamp)
         members = [view.member for view in self._gossip.members()]
         others = [one for one in members if not one.is_gone and one.node != environment.node]
+        lagging: list[str] = []
 
         async def ask(name: str, address: str | None) -> None:
             began_ms = environment.clock.wall_ms()
@@ -150,6 +151,8 @@ class StoreTimeAdmin:
                 survey.obstacles.append(f"the clock of {name} disagrees with another node's")
             if report.corrected != corrected:
                 survey.obstacles.append(f"{name} and another node know different corrections")
+            if report.clients_offset_ms < survey.corrections.last.offset_ms - RIGHT_MS:
+                lagging.append(f"{name} still gives its clients an earlier time")
             survey.offsets_ms |= {shard: offset_ms for shard, offset_ms, stamp in report.shards if stamp >= corrected}
 
         await asyncio.gather(ask(environment.config.name, None), *(ask(one.name, one.address) for one in others))
@@ -158,6 +161,8 @@ class StoreTimeAdmin:
             survey.obstacles.append(f"no up-to-date leader answers for {len(missing)} shards, such as {missing[0]}")
         if not (routing.routes and routing.all_known):
             survey.obstacles.append(f"{environment.config.name} does not know all shards yet")
+        if survey.is_right:  # otherwise that is to be expected
+            survey.obstacles += lagging
         survey.obstacles.sort()
         return survey
 
@@ -183,7 +188,8 @@ class StoreTimeAdmin:
             if one.leads is not None and one.state is not None
         ]
         clocks_ms = [self._environment.clock.wall_ms(), time.clock.wall_ms(), time.for_first_stamp()]
-        return calls.TimeReport(clocks_ms, time.corrections.last.stamp, shards)
+        clients_offset_ms = self._router.stamp_ms() - time.clock.wall_ms()
+        return calls.TimeReport(clocks_ms, time.corrections.last.stamp, clients_offset_ms, shards)
 
     async def _correct_here(self, *, after: int, stamp: int, offset_ms: int) -> None:
         self._require_version()

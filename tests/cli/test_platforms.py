@@ -62,7 +62,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
         "keyspaces set default --quota 1GiB",
-        *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),
+        *("routes", "operators", "settings get", "node undrain n1", "check", "defrag", "time", "time correct"),
         *("certs ca", "certs node n1", "certs client app"),
         "tokens list",
         *("queue put q a", "queue stats q"),

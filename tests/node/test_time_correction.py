@@ -225,3 +225,16 @@ async def test_workflows_keep_real_time(nodes):
         started = [one for one in await runs.list(name="minutely") if one.created_at > corrected_ms / 1_000 + 1]
         assert len(ticks) == 2
         assert {one.id for one in started} == {f"minutely@{from_ms(one * 1_000):%Y-%m-%dT%H:%M:%SZ}" for one in ticks}
+
+
+@simulated_nodes()
+async def test_every_node_gives_clients_the_new_time_once_the_command_returns(nodes):
+    def offsets():
+        return [nodes[name].admin._router.stamp_ms() - real_ms(nodes) for name in nodes.names]
+
+    correcting = asyncio.ensure_future(nodes.on("n1", lambda node: node.admin.store_time.correct(8 * HOUR_MS)))
+    while not correcting.done():
+        offsets()  # nodes cache the time
+        await asyncio.wait([correcting], timeout=0.001)
+    assert correcting.result()["corrected"]
+    assert offsets() == pytest.approx([8 * HOUR_MS] * 3, abs=2_000)
