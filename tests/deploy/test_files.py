@@ -177,6 +177,7 @@ def test_dashboards_show_every_metric_of_the_store() -> None:
         "kvstore_gossip_hints",  # GET /v1/routes
         "kvstore_gossip_send_errors_total",  # errors are in the log
         "kvstore_storage_automatic_defrags_total",  # the files' sizes are shown, and runs are in the log
+        "kvstore_host_restart_age_seconds",  # for doctor; the restarts themselves are shown
     }
     shown = set(re.findall(r"kvstore_\w+", "".join(one.read_text() for one in DASHBOARDS)))
     parts = re.compile(r"_(bucket|count|sum)$")
