@@ -56,7 +56,6 @@ class PlacementAccess(NodeAccess, Protocol):
     @property
     def keyspaces(self) -> KeyspaceAdmin: ...
     async def pulses(self) -> dict[str, dict[str, Any] | None]: ...
-    async def transfer(self, shard: int, node: str) -> dict[str, Any]: ...
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
     ) -> dict[str, Any]: ...
@@ -343,7 +342,8 @@ class PlacementAdmin:
         return await self._at_shard(shard, calls.remove(shard=shard, node=node, conf=conf))
 
     async def transfer(self, shard: int, node: str) -> ShardReport | None:
-        await self._node.transfer(shard, node)
+        # Not `lasting`: a replica can leave only once it no longer leads, even if its successor is unhealthy.
+        await self._node.at_leader(shard, calls.transfer(shard=shard, node=node))
         return None  # the new leader will report
 
     async def merge(self, source: int, target: int) -> ShardReport | None:

@@ -98,7 +98,8 @@ class ShardAdmin:
             await asyncio.sleep(PROPAGATION_SECONDS_MAX)
 
     async def transfer(self, shard: int, node: str) -> dict[str, Any]:
-        return await self._node.at_leader(shard, calls.transfer(shard=shard, node=node))
+        lasting = self._environment.cluster_version.at_least("0.5.0")  # an older leader would refuse the argument
+        return await self._node.at_leader(shard, calls.transfer(shard=shard, node=node, lasting=lasting))
 
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
@@ -174,7 +175,8 @@ class ShardAdmin:
         await change.remove(self._node.node_id(node))
         return {"shard": shard, "removed": node}
 
-    async def _transfer_here(self, *, shard: int, node: str) -> dict[str, Any]:
+    async def _transfer_here(self, *, shard: int, node: str, lasting: bool = False) -> dict[str, Any]:
+        """`lasting`: refuse if the node would pass the leadership on."""
         replica = self._node.led(shard)
         assert replica.state is not None
         place = replica.state.descriptor.replica_on(self._node.node_id(node))
@@ -186,7 +188,7 @@ class ShardAdmin:
         if progress is None or not progress.is_active or self._host.core.liveness.is_gone(place.node):
             # The attempt would block the shard's writes for an election timeout.
             raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
-        if self._host.health.would_undo_transfer(replica, place.replica_id):
+        if lasting and self._host.health.would_undo_transfer(replica, place.replica_id):
             ailments = ", ".join(self._environment.health.peers[place.node].acute)
             raise NodeUnhealthy(f"{node} is unhealthy ({ailments}), and would pass on the leadership of shard {shard}")
         try:

@@ -37,6 +37,7 @@ add_replica {"shard":2,"node":"n"} {"shard":2,"added":"n"}
 add_replica {"shard":2,"node":"n","conf":3} {"shard":2,"added":"n"}
 remove_replica {"shard":2,"node":"n","conf":null} {"shard":2,"removed":"n"}
 transfer {"shard":2,"node":"n"} {"shard":2,"leader":"n"}
+transfer {"shard":2,"node":"n","lasting":true} {"shard":2,"leader":"n"}
 split {"shard":2,"key":"6d","version":null} {"shard":2,"child":null,"key":"6d"}
 split {"shard":2,"key":null,"version":1,"by_load":true} {"shard":2,"child":3,"key":"6d"}
 new_shard_id {} {"shard":3}

@@ -182,6 +182,8 @@ async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
     with pytest.raises(Conflict, match=f"{sick} is unhealthy .clock.") as refused:
         await transfer(sick)
     assert (refused.value.reason, refused.value.definite) == ("node_unhealthy", True)
+    await nodes.on("n1", lambda node: node.admin.placement.transfer(DEFAULT_SHARD, sick))  # the driver's step
+    await until(lambda: nodes.leader() not in (sick, None), seconds=5)
 
     for name in nodes.but(sick):  # nobody is better off
         nodes[name].host.health._wrong_clock = lambda: "its clock is off too"
