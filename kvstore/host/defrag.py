@@ -19,7 +19,7 @@ from typing import Any
 
 from kvstore.base.errors import DiskFull, KVError, Unavailable
 from kvstore.base.health import STALLS
-from kvstore.base.limits import DEFRAG_SECONDS_MAX, MIB
+from kvstore.base.limits import DEFRAG_SECONDS_MAX
 from kvstore.host.driver import HostDriver
 from kvstore.storage.defrag import CopyDamaged, copy_bytes, is_wasteful, require_space
 from kvstore.storage.disk_watch import DiskWatch
@@ -35,7 +35,6 @@ REST_FACTOR = 5  # even on a full disk, the pause after an automatic run is this
 GAIN_FRACTION_MIN = 0.1  # of the room that a filling disk has left
 COPY_FRACTION_MAX = 0.5  # likewise
 FLUSH_SECONDS_MAX = 10.0
-HAND_OVER_BYTES = 256 * MIB  # copying this much may delay flushes until a leader has to refuse writes
 
 _Store = LmdbLogStore | LmdbStateStore
 
@@ -209,7 +208,8 @@ class Defragmenter:
         only_if_wasteful: bool,
         is_wanted: Callable[[_Store], bool] = lambda store: True,
     ) -> int:
-        if sum(map(_live_bytes, stores)) > HAND_OVER_BYTES:
+        # Flushes wait for the copy. If it is larger than the memory tables, a leader may have to refuse writes.
+        if sum(map(_live_bytes, stores)) > self._host.environment.memory.table_bytes_max:
             await self._host.hand_over()
         released = 0
         errors = []

@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -248,6 +249,19 @@ async def test_an_automatic_run_gives_way_to_a_backup_that_began_after_its_decis
         with contextlib.closing(backups[0]) as backup:
             assert backup.chunk(0)
         await state_files(cluster, wasteful=False)
+
+
+@pytest.mark.parametrize(("table_bytes", "handed"), [(100 * MIB, 0), (100 * KIB, 1)])
+async def test_a_small_budget_hands_over_before_a_shorter_copy(
+    monkeypatch: pytest.MonkeyPatch, table_bytes: int, handed: int
+) -> None:
+    async with LocalCluster(1) as cluster, cluster.client() as client:
+        await client.put("kept", bytes(400 * KIB))
+        node, hand_over = cluster.nodes["n1"], AsyncMock()
+        monkeypatch.setattr(node.host, "hand_over", hand_over)
+        node.host.environment.memory.table_bytes_max = table_bytes
+        await node.admin.defrag.local.defragment()
+        assert hand_over.await_count == handed
 
 
 async def test_can_stop_does_not_count_on_a_defragmenting_node() -> None:
