@@ -28,6 +28,7 @@ from kvstore.testing.secure import secure_flags
 from kvstore.testing.serve_process import ServeProcess
 
 START_SECONDS_MAX = 30.0
+LAUNCH_SECONDS_MAX = 120.0  # no claim about the store: on a busy machine, its imports alone can take half a minute
 STOP_SECONDS_MAX = 20.0
 ASK_SECONDS_MAX = 3.0
 REMOVE_SECONDS_MAX = 8.0
@@ -149,7 +150,7 @@ class Cluster:
             for node in self.nodes.values():
                 await self._connect(node)
             await self.start(*self.nodes)
-            await self.wait_ready()
+            await self.wait_ready(seconds=LAUNCH_SECONDS_MAX)
             if self.root.tls:
                 await self._use_named_token()
         except BaseException:

@@ -33,8 +33,8 @@ def command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "jepsen", "run", *arguments]
 
 
-def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command(*arguments), capture_output=True, text=True, timeout=RUN_SECONDS_MAX, check=False)
+def run(*arguments: str, seconds: float = RUN_SECONDS_MAX) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command(*arguments), capture_output=True, text=True, timeout=seconds, check=False)
 
 
 def summary(text: str) -> dict[str, Any]:
@@ -100,11 +100,11 @@ def test_real_packets_are_cut_and_lost_while_shards_split_and_merge(tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(150)
+@pytest.mark.timeout(330)
 def test_a_majority_serves_beside_a_node_that_stays_down(tmp_path: Path) -> None:
     done = run(
         "--nemesis", "none", "--time", "2", "--permanent", "kill,pause,partition-one", "--seed", "2", "--secure",
-        "--out", str(tmp_path / "out"),
+        "--out", str(tmp_path / "out"), seconds=300,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
