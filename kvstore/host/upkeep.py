@@ -39,6 +39,7 @@ EXPIRE_BYTES_PER_TICK = 2 * MIB  # a step with more values is its shard's last i
 EXPIRES_PENDING_MAX = 32  # steps per shard
 EXPIRING_MAX = 8_192  # keys in the node's pending steps; beyond that, a shard has one step at a time
 CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; more wait for a flush
+BYTES_PER_KEY = 256  # of values, which history keeps, count as one more key towards those two limits
 LOCKED_RETRY_MS = 100
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
@@ -246,15 +247,18 @@ class Upkeep:
         due = self._intact(replica, queue, read_key, now_ms, taken)
         retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
 
+        value_bytes = self._value_bytes(due)
+        weight = len(due) + value_bytes // BYTES_PER_KEY
+
         def done() -> None:
-            self._expiring -= len(due)
+            self._expiring -= weight
             queue.put_back(due, retry_at)
 
-        self._expiring += len(due)
-        self._crowded += len(due)
+        self._expiring += weight
+        self._crowded += weight
         maintainer.stage(state, Expire(state.timers.plane, [(key, serial) for _, key, serial in due]), done)
         self._work_left -= len(due)
-        if self._value_bytes(due) > EXPIRE_BYTES_PER_TICK:
+        if value_bytes > EXPIRE_BYTES_PER_TICK:
             self._is_due(replica, now_ms + 1, now_ms)
             return False
         self._wanted[replica.group] = None  # continue after the other shards

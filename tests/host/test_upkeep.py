@@ -317,3 +317,19 @@ async def test_history_that_splits_share_counts_once() -> None:
         assert stored_bytes(histories()) == before == sum(one.size for one in histories()) // 3
         await mutate_shard(leader, Put(0, b"b", bytes(50 * KIB)), shard=SHARD, version=3)
         assert 50 * KIB < stored_bytes(histories()) - before < 51 * KIB
+
+
+@simulated
+async def test_large_values_use_up_the_room_for_expiry_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        leader, keys = await world.leader(), [b"%d" % number for number in range(3 * EXPIRE_KEYS_MAX)]
+        learn(leader)
+        for first in range(0, len(keys), 60):
+            await leader.mutate(*[Put(0, key, bytes(10_000)) for key in keys[first : first + 60]])
+        await leader.mutate(*[SetTtl(0, key, 1_000) for key in keys])
+        with monkeypatch.context() as patch:
+            patch.setattr(Environment, "memtable_is_full", lambda self, lane: self is leader.environment)
+            await asyncio.sleep(3)
+            assert len(leader.replica.countdown.queue) == 2 * EXPIRE_KEYS_MAX
+        await asyncio.sleep(1)
+        assert not leader.replica.countdown.queue
