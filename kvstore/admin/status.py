@@ -70,6 +70,7 @@ class NodeStatus:
             "disk_slow": environment.health.record.is_stalled,
             "disk": self._disk.describe(),
             "health": environment.health.record.describe() | self._health.describe(),
+            "isolated": 0 < len(self._host.core.peer_set.current) == len(self._host.core.unheard_peers()),
             "store_time": time_offsets(self._host.core)._asdict(),
             "memory": environment.memory.describe(),
             "log": dict(environment.log_store.sizes()),

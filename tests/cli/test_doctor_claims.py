@@ -137,13 +137,17 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_doctor_prefers_the_view_of_the_majority():
+async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         await replicated(cluster)
         await cluster.partition(["n1"], ["n2", "n3"])
         await until(lambda: all(one.member.is_gone for one in others(cluster.nodes["n1"])))
         ctl = Kvctl(",".join(map(cluster.address, ("n1", "n2", "n3"))))
         output = (await asyncio.to_thread(ctl, "doctor", exit_code=1)).stdout
+        await until(lambda: cluster.nodes["n1"].admin.status()["isolated"])
+        status = (await asyncio.to_thread(ctl, "status")).output
+    assert "hearing none of their peers: n1\n" in status
+    assert "healthy" not in status
     assert output.startswith("2 of 3 nodes alive")
     assert "no quorum" not in output
 

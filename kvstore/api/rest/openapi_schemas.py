@@ -102,6 +102,7 @@ def _status_schemas() -> Json:
         "probation_seconds": _COUNT | {"description": "How much longer the node gets no leaders."},
     }
     optional = {"disk": disk | {"description": "Absent before 0.5."}, "health": _object({}, health, closed=False)}
+    optional["isolated"] = {"type": "boolean", "description": "Whether it hears none of its peers. Absent before 0.5."}
     optional["store_time"] = _object({"ahead_ms": _COUNT, "behind_ms": _COUNT}) | {
         "description": "Its largest distances from the clocks, in the shards that the node leads. Absent before 0.5."
     }

@@ -71,9 +71,9 @@ async def status(target: Target) -> None:
     damaged = [view.name for view in views if view.awaits_repair]
     incomplete = incomplete_keyspaces(view.raw for view in views)
     unhealthy = [view for view in views if reasons_of(view.raw)]
-    healthy = (
-        not (unchecked or damaged or unhealthy or incomplete) and bool(shards) and all(shard.leader for shard in shards)
-    )
+    isolated = [view.name for view in views if view.raw.get("isolated")]  # it cannot tell who is at fault
+    has_trouble = unchecked or damaged or unhealthy or incomplete or isolated
+    healthy = not has_trouble and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
             {
@@ -100,6 +100,8 @@ async def status(target: Target) -> None:
             note(f"no details of {view.name}: {view.note}")
     for view in unhealthy:
         note(f"{titled(view.name, view.raw.get('host'))} is unhealthy: {'; '.join(reasons_of(view.raw).values())}")
+    if isolated:
+        note(f"hearing none of their peers: {', '.join(isolated)}")
     if damaged:
         note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
     if orphans:
