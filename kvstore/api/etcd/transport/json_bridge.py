@@ -74,6 +74,9 @@ class JsonBridge(Exchange, asyncio.Transport):
     def get_write_buffer_size(self) -> int:
         return self.connection.unsent(self)
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """The HTTP/2 connection has its own limits, and is charged for all output."""
+
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or self.finished:
             return
