@@ -243,6 +243,7 @@ class PlacementAdmin:
         return {"draining": None, "node": name}
 
     async def _progress_here(self, *, name: str, host: bool = False) -> dict[str, Any]:
+        await self._node.bind_founders()  # or one that has not registered yet would be "not found"
         service = self.placement_service
         nodes = {one.node: one.name for one in self.select(name, host=host)}
         # Reports and gossip are seconds old, and `can_stop` must not count on a node that has just failed.
