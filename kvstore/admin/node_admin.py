@@ -127,16 +127,9 @@ class NodeAdmin:
         )
         self._readiness = Readiness(host, router, self._catch_up)
         self._membership: MembershipAdmin = MembershipAdmin(
-            host,
-            environment,
-            router,
-            peers,
-            node=self,
-            placement=self.placement,
-            gossip=gossip,
-            cluster=cluster,
-            founders=founders,
-        )
+            host, environment, router, peers,
+            node=self, placement=self.placement, gossip=gossip, cluster=cluster, founders=founders,
+        )  # fmt: skip
 
     def attach(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         """Add the two components that are built on this one. Call before the node serves."""

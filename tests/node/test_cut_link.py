@@ -41,7 +41,11 @@ def client_of(nodes, name):
 
 def etcd_client_of(nodes, name):
     address, network = nodes.cluster.machines[name].address, nodes.cluster.network
-    access = EtcdAccess(lambda protocol: connect(network, address, lambda host: host.accept_etcd["etcd"], protocol))
+
+    def dial(address, protocol):
+        return connect(network, address, lambda host: host.accept_etcd["etcd"], protocol)
+
+    access = EtcdAccess(lambda: [address], dial, random.Random(0))
     return EtcdClient(access, seconds=8)
 
 
