@@ -53,7 +53,7 @@ SUBJECTS = {
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
     "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
     "overload": Subject(overload.measure, 50, "ten times capacity"),
-    "memory": Subject(memory.measure, 600, "peak memory under overload, against a budget of 512 MiB"),
+    "memory": Subject(memory.measure, 750, "peak memory under overload, against a budget of 512 MiB"),
     "security": Subject(throughput.security, 60, "TLS and authentication"),
     "watches": Subject(watches.measure, 45, "latency, fan-out, memory and mass expiry", uses_etcd=True),
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
