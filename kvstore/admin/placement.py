@@ -261,7 +261,8 @@ class PlacementAdmin:
         driver = self.placement_service.driver
         if not self._is_cut_off(member.node):
             driver.require_ready()
-        shard = relies_on(driver.view, member.node, removed)
+        absent = {*self.placement_service.down_now(), *filter(self._is_cut_off, driver.view.nodes)}
+        shard = relies_on(driver.view, member.node, removed, absent)
         if shard is not None:
             raise Invalid(
                 f"shard {shard.id} would lose its majority permanently if {host or member.name} were removed; drain it "

@@ -26,7 +26,7 @@ class Leader:
         self.reporter = Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
         access: Any = SimpleNamespace(led=node.host.led)
         self.driver = PlacementDriver(None, now=0.0)  # it has no reports
-        placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver)
+        placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver, down_now=list)
         self.admin = PlacementAdmin(node.host, access, None)
         self.admin.placement_service = placement_service
 

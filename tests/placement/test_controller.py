@@ -218,6 +218,12 @@ def test_which_nodes_a_shard_relies_on(nodes: dict[str, Any], voters: str, remov
     assert "".join(node for node in "abcdef" if relies_on(view, node, removed)) == relied
 
 
+@pytest.mark.parametrize(("absent", "relied"), [("b", "ac"), ("bc", "a"), ("d", "")])
+def test_a_shard_relies_on_the_others_as_soon_as_a_node_has_failed(absent: str, relied: str) -> None:
+    view = with_shards(picture("abcdef"), "abc")
+    assert "".join(node for node in "abcdef" if relies_on(view, node, (), absent)) == relied
+
+
 def test_a_removal_is_given_up_when_it_would_cost_the_quorum_by_now() -> None:
     """Four voters, of which one is surplus; then another one dies, and a third."""
     view = with_shards(picture("abcd"), "abcd")

@@ -28,12 +28,13 @@ def _is_majority(some: Collection[str], voters: Collection[str]) -> bool:
     return len(some) >= len(voters) // 2 + 1
 
 
-def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | None:
+def relies_on(view: View, node: str, removed: Collection[str], absent: Collection[str] = ()) -> ShardView | None:
     """Return a shard that would lose its majority without this node, if any. `removed`: permanently removed nodes,
-    which the view may not reflect yet."""
+    and `absent`: those that have just failed. The view may not reflect either yet."""
     for shard in view.shards.values():
         up = [one for one in shard.voters if view.serves(shard, one) and one not in removed]
-        if node in up and len(up) == shard.quorum:
+        staying = [one for one in up if one != node and (one not in absent or node in absent)]
+        if node in up and len(staying) < shard.quorum <= len(up):
             return shard
     return None
 
