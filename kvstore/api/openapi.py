@@ -13,6 +13,7 @@ from kvstore.api.rest.openapi_schemas import RAW, TIME, TTL, Json, reference, sc
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
@@ -108,7 +109,11 @@ def _query_parameters(limits: Limits) -> Json:
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
         "partial": _query("partial", {"type": "boolean"}, "Succeed if the node can read from any shard."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
-        "timeOffset": _query("offset_ms", _POSITIVE, "Raise the offset to this, after a restore of corrected data."),
+        "timeOffset": _query(
+            "offset_ms",
+            {**_POSITIVE, "maximum": DURATION_SECONDS_MAX * 1_000},
+            "Raise the offset to this, after a restore of corrected data.",
+        ),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
             "expect_base64",
