@@ -109,9 +109,17 @@ async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> No
                 # With a deadline this short a write may end between the moment in which the disk is full and that in
                 # which another node leads; on a busy machine that takes some tenths of a second.
                 assert len(load.outcomes.refused) < 100, "a second, at the pace of these writers"
-            # It comes to lead again by an election, and gives the leadership away again.
+
+            async def is_refused() -> bool:
+                """Until the leader has heard of the full disk, n1 takes the leadership and passes it on."""
+                try:
+                    await cluster.ask("n2", "POST", "/v1/shards/2/transfer", {"node": "n1"})
+                except AssertionError as error:
+                    return "node_unhealthy" in str(error)
+                return False
+
             async with cluster.client(timeout=15) as kv:
-                await _lead(cluster, "n1")
+                await until(is_refused)
                 await _moved_away(cluster, "n1")
                 await kv.put(b"after", b"1")
 
