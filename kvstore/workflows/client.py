@@ -36,6 +36,7 @@ UNAWAITED_MAX = 256
 Ending = tuple[Run, bytes]  # a finished or paused run, and its result if it has one
 
 _STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
+TRAILING_SECONDS_MAX = 5.0  # a local clock that is further ahead of the store's is wrong
 
 
 class Workflows(Recipe[C]):
@@ -258,10 +259,17 @@ class Workflows(Recipe[C]):
 
 
 async def _stamp(kv: Client, run_id: str) -> int:
-    """The store's time. A new client has only the local clock, which lacks the offset of a corrected cluster."""
-    if not kv.knows_time:
-        await kv.get_record(RunKeys(run_id).record)
-    return int(kv.time() * 1000)
+    """The store's time. A new client has only the local clock, which lacks the offset of a corrected cluster.
+
+    Its first estimate trails by the delay of a response, and could date a run before one that was started earlier. So
+    the local clock is used if the estimate confirms it.
+    """
+    if kv.knows_time:
+        return int(kv.time() * 1000)
+    local = kv.time()
+    await kv.get_record(RunKeys(run_id).record)
+    local, estimate = local + kv.time_corrections.last.offset_ms / 1000, kv.time()
+    return int((local if 0 < local - estimate <= TRAILING_SECONDS_MAX else estimate) * 1000)
 
 
 def _dated(run: Run, options: StartOptions, now: int) -> Run:

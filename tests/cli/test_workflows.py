@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore.client import SyncClient
+from kvstore.client.node_clock import NodeClock
 from kvstore.workflows import Worker, Workflows, publish, step, wait_signal, workflow
 from tests.cli.conftest import Kvctl
 
@@ -84,3 +85,13 @@ def test_tags_and_published_values(ctl: Kvctl) -> None:
     for options, found in (((), ["2", "1"]), (("--tag", f"who={CONTROLS}"), ["1"]), (("--status", "pending"), ["2"])):
         assert [run["id"] for run in ctl.json("workflows", "list", "--tag", "kind=a=b", *options)["runs"]] == found
     assert "NAME=VALUE" in ctl("workflows", "list", "--tag", "kind", exit_code=2).stderr
+
+
+def test_runs_that_new_clients_start_keep_their_order(ctl: Kvctl, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new client's estimate of the store's time trails it by the delay of one response."""
+    observe = NodeClock.observe
+    ctl("workflows", "start", "report", "--id", "first", "--tag", "kind=ordered")
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeClock, "observe", lambda clock, stamp_ms, now: observe(clock, stamp_ms - 400, now))
+        ctl("workflows", "start", "report", "--id", "second", "--tag", "kind=ordered")
+    assert [run["id"] for run in ctl.json("workflows", "list", "--tag", "kind=ordered")["runs"]] == ["second", "first"]
