@@ -122,21 +122,25 @@ class BoundedHandler(web.RequestHandler):
         return response
 
 
+def _connection_of(request: web.BaseRequest) -> Connection | None:
+    """None once the client has left, and under a server that is not ours."""
+    return handler.front if isinstance(handler := request.protocol, BoundedHandler) else None
+
+
 def close_on_eof(request: web.BaseRequest) -> None:
     """For a request that can last indefinitely. A half-close looks the same as a client that has gone."""
-    if isinstance(handler := request.protocol, BoundedHandler) and handler.front is not None:
-        handler.front.close_on_eof()
+    if (connection := _connection_of(request)) is not None:
+        connection.close_on_eof()
 
 
 def is_over_limit(request: web.BaseRequest) -> bool:
     """Whether the request came in on a reserved slot, because clients have taken all of theirs."""
-    handler = request.protocol
-    return isinstance(handler, BoundedHandler) and handler.front is not None and not handler.front.has_client_slot
+    return (connection := _connection_of(request)) is not None and not connection.has_client_slot
 
 
 def disconnect(request: web.BaseRequest, reason: str) -> None:
-    if isinstance(handler := request.protocol, BoundedHandler) and handler.front is not None:
-        handler.front.disconnect(reason)
+    if (connection := _connection_of(request)) is not None:
+        connection.disconnect(reason)
 
 
 def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size: int, *, read: bool) -> None:
@@ -153,7 +157,7 @@ def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size
 
 async def push(request: web.BaseRequest, response: web.StreamResponse, keyspace: str, data: bytes, held: int) -> None:
     """Write a part of an endless response. `held` is the other memory that the caller keeps until that is done."""
-    if not isinstance(handler := request.protocol, BoundedHandler) or (connection := handler.front) is None:
+    if (connection := _connection_of(request)) is None:
         return await response.write(data)
     connection.charge_push(keyspace, 2 * len(data) + held)  # the transport may copy it
     try:
