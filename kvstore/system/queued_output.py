@@ -196,7 +196,7 @@ def queue_stream(name: Literal["stdout", "stderr"]) -> QueuedOutput | None:
 def limit_native_waits(descriptor: int) -> None:
     """Make a direct write to a full pipe or socket fail, or LMDB would never get from its last message to its abort.
 
-    O_NONBLOCK would reach every process that shares the pipe, so the pipe is opened anew, as only Linux allows.
+    O_NONBLOCK would reach every process that shares the pipe, so the pipe is reopened, as only Linux allows.
     """
     with suppress(OSError):
         mode = os.fstat(descriptor).st_mode

@@ -106,7 +106,7 @@ class JsonStream:
                     slices = self._call.slices()
             task.result()
         finally:
-            self._writing = True  # for good, so that nothing more is charged
+            self._writing = True  # never reset, so that nothing more is charged
             self._charge()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
