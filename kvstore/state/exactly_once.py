@@ -1,7 +1,7 @@
 """The rules for writes with a session: when to execute, when to return a stored result, and when to refuse.
 
 Invariant: range, shard epoch and locks are checked after the stored-result lookup and before execution, in one step.
-Invariant: a Failure is never stored, so a retry runs the operation again.
+Invariant: an operation that fails stores nothing, so a retry runs it again.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class ExactlyOnce:
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)
                     if type(result) is not int:
-                        sessions.weigh(session, seq, result)
+                        sessions.weigh(write.session, session, seq, result)
             results.append(result)
         if added:
             sessions.keep(write.session, session, issued_at=issued_at, added=added)

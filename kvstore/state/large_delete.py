@@ -164,7 +164,7 @@ def _store_result(sessions: Sessions, caller: Caller, result: NestedDone, stamp:
     if caller.issued_at > sessions.horizon(stamp) and caller.seq >= session.low and caller.seq not in session.answers:
         session.answers[caller.seq] = Answer(caller.issued_at, result)
         added.append(caller.seq)
-        sessions.weigh(session, caller.seq, result)
+        sessions.weigh(caller.session, session, caller.seq, result)
         sessions.keep(caller.session, session, issued_at=caller.issued_at, added=added)
 
 

@@ -11,7 +11,7 @@ from kvstore.state.timeline import Timeline
 
 RULES_0_4 = 4
 """A shard's *rules* name the release whose behaviour apply follows. They are 0 until the first Activate."""
-RULES_0_5 = 5  # no write is refused for the sake of a pin that yields, and callers share the pins (pins.py)
+RULES_0_5 = 5  # pins may yield, and callers share them (pins.py); large stored results shrink (sessions.py)
 RULES_SINCE = {RULES_0_4: Feature.FAIRNESS, RULES_0_5: Feature.YIELDING_PINS}  # oldest first
 RULES_NEWEST = max(RULES_SINCE)
 

@@ -172,7 +172,7 @@ class Participant:
                 session.answers[seq] = Answer(issued_at, result)
                 added.append(seq)
                 if type(result) is not int:
-                    sessions.weigh(session, seq, result)
+                    sessions.weigh(attempt.id, session, seq, result)
         if added:
             sessions.keep(attempt.id, session, issued_at=issued_at, added=added)
 

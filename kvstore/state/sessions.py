@@ -1,10 +1,11 @@
 """The exactly-once table: a shard's stored results, and the floor below which they may have been evicted.
 
 A result is dropped when the client's `low` passes it, when it expires, or when the table is full. Eviction takes the
-oldest first and raises `floor`, so a retry of an evicted mutation is rejected rather than executed twice.
+oldest first and raises `floor`, so a retry of an evicted mutation is rejected rather than executed twice. Before that,
+large results give up their values, or three of them would evict every other caller's.
 
-Invariant: every result ever stored is still present, or has seq < `low`, or has issued_at <= `horizon`. A session
-           is dropped only when this stays true for all its results.
+Invariant: every result ever stored is still present, if only as NOT_KEPT, or has seq < `low`, or has issued_at <=
+           `horizon`. A session is dropped only when this stays true for all its results.
 Invariant: expiry and eviction follow (issued_at, session, seq) exactly, so the content depends only on the log.
 Invariant: sessions are copy-on-write (`_own`), so splits and merges share them instead of copying results. A flush
            gives up ownership in the same way, so another thread can encode them later.
@@ -21,7 +22,10 @@ from heapq import heappop, heappush
 
 import msgspec
 
-from kvstore.operations import Result
+from kvstore.base.errors import Code
+from kvstore.base.limits import KIB
+from kvstore.operations import BatchDone, Failure, Mismatch, Result, TxnDone
+from kvstore.operations.etcd import NestedDone
 from kvstore.state.session import Answer, Session, encode_session, result_weight
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import dismantled
@@ -36,6 +40,11 @@ DRAWN_IN_FRACTION = 64
 The limit is raised to fit, and each entry then lowers it by this share of the normal limit. Evicting 200,000 results at
 once would block the node for 0.5 s.
 """
+LARGE_BYTES = 4 * KIB
+NOT_KEPT = Failure(
+    int(Code.SESSION_EXPIRED), "This write was already executed, but its result was too large to keep.", definite=False
+)
+_RETURNED_ONLY = (BatchDone, Mismatch, NestedDone, TxnDone)  # two-phase commit acts on its stored results
 
 
 class _Visit(msgspec.Struct, gc=False):
@@ -80,6 +89,7 @@ class Sessions:
         "_changed",
         "_expired_slice",
         "_filed",
+        "_large",
         "_owner",
         "_unsaved",
         "_visits",
@@ -103,6 +113,7 @@ class Sessions:
         self.answers = 0  # in all sessions
         self.answer_bytes = 0  # sum of all weights
         self._filed: dict[int, dict[bytes, None]] = {}  # sessions by slice
+        self._large: set[bytes] = set()  # of the table's sessions, at least those with a result that may shrink
         self._expired_slice = -1  # all slices below it have been dropped
         self._changed: dict[bytes, Session | None] = {}  # changed since take_changes; None = deleted
         self._visits: list[_Visit] = []  # of this entry
@@ -123,6 +134,7 @@ class Sessions:
         child.answers = self.answers
         child.answer_bytes = self.answer_bytes
         child._filed = {at: dict(filed) for at, filed in self._filed.items()}
+        child._large = set(self._large)
         child._expired_slice = self._expired_slice
         child._unsaved = True
         return child
@@ -144,6 +156,7 @@ class Sessions:
             self.table.update(other.table)
         else:
             self._take_in(other.table)
+        self._large |= other._large
         other._owner = object()  # shared sessions have no owner
         self._unsaved = True
         self._expired_slice = -1  # the other table's expiry may lag
@@ -238,11 +251,13 @@ class Sessions:
             self._unfile(session_id, session)
             self._file(session_id, session, at)
 
-    def weigh(self, session: Session, seq: int, result: Result) -> None:
+    def weigh(self, session_id: bytes, session: Session, seq: int, result: Result) -> None:
         """Account for the size of a structured result."""
         weight = result_weight(result)
         session.weights[seq] = weight
         self.answer_bytes += weight
+        if weight >= LARGE_BYTES:
+            self._large.add(session_id)
 
     def _raise_low(self, session_id: bytes, session: Session, low: int) -> dict[int, Answer]:
         answers = session.answers
@@ -281,17 +296,23 @@ class Sessions:
 
     def _recount(self) -> None:
         """Rebuild all state derived from the table."""
-        self._filed = {}
+        self._filed, self._large = {}, set()
         self.answers = self.answer_bytes = 0
         for session_id, session in list(self.table.items()):
-            self.answers += len(session.answers)
-            self.answer_bytes += sum(session.weights.values())
+            self._count(session_id, session)
             self._file(session_id, self._own(session_id, session), session.oldest()[0] // SLICE_MS)
+
+    def _count(self, session_id: bytes, session: Session) -> None:
+        weight = sum(session.weights.values())
+        self.answers += len(session.answers)
+        self.answer_bytes += weight
+        if weight >= LARGE_BYTES:
+            self._large.add(session_id)
 
     # -- after an entry
 
-    def end_entry(self, stamp: int) -> None:
-        """Expire results, then evict any excess. `roll_back` is not possible afterwards."""
+    def end_entry(self, stamp: int, *, shrink: bool = False) -> None:
+        """Expire results, then evict any excess, or first `shrink` large ones. `roll_back` is not possible then."""
         self._visits.clear()
         limits = self.limits
         expired = (stamp - limits.window_ms) // SLICE_MS
@@ -300,6 +321,8 @@ class Sessions:
         if self.answers_over or self.answer_bytes_over:
             self.answers_over = _drawn_in(self.answers_over, limits.answers_max)
             self.answer_bytes_over = _drawn_in(self.answer_bytes_over, limits.answer_bytes_max)
+        if shrink and self.answer_bytes > limits.answer_bytes_max + self.answer_bytes_over:
+            self._shrink()
         if self._exceeds(limits.answers_max + self.answers_over, limits.answer_bytes_max + self.answer_bytes_over):
             self._evict()
         assert self.answers >= 0
@@ -320,6 +343,24 @@ class Sessions:
                 while (item := session.oldest())[0] < bound:
                     self._drop(session_id, session, item[1])
                 self._file(session_id, session, item[0] // SLICE_MS)
+
+    def _shrink(self) -> None:
+        """Replace the oldest large results by NOT_KEPT, while they take more than half of the table."""
+        large = [
+            (answer.issued_at, session_id, seq, weight)
+            for session_id in self._large
+            for seq, weight in self.table[session_id].weights.items()
+            if weight >= LARGE_BYTES and type((answer := self.table[session_id].answers[seq]).result) in _RETURNED_ONLY
+        ]
+        large.sort(reverse=True)
+        bytes_max, left = self.limits.answer_bytes_max, sum([one[-1] for one in large])
+        while len(large) > 1 and left > bytes_max // 2 and self.answer_bytes > _kept(bytes_max, self.answer_bytes_over):
+            issued_at, session_id, seq, weight = large.pop()
+            session = self._changed[session_id] = self._own(session_id, self.table[session_id])
+            session.answers[seq], session.weights[seq] = Answer(issued_at, NOT_KEPT), 0
+            self.answer_bytes -= weight
+            left -= weight
+        self._large = {one[1] for one in large}
 
     def _evict(self) -> None:
         """Evict the oldest results to make headroom, and raise the floor to the last one evicted."""
@@ -363,6 +404,7 @@ class Sessions:
         self.answers -= len(session.answers)
         self.answer_bytes -= sum(session.weights.values())
         del self.table[session_id]
+        self._large.discard(session_id)
         self._changed[session_id] = None
 
     def _file(self, session_id: bytes, session: Session, at: int) -> None:
@@ -395,8 +437,7 @@ class Sessions:
             assert session_id not in self.table
             session = self.table[session_id] = Session(0, self._owner)
             yield from session.load(record)
-            self.answers += len(session.answers)
-            self.answer_bytes += sum(session.weights.values())
+            self._count(session_id, session)
             self._file(session_id, session, session.oldest_issued() // SLICE_MS)
 
     def dismantle(self) -> Iterator[None]:

@@ -48,6 +48,7 @@ from kvstore.state.leases import Leases
 from kvstore.state.maintenance import (
     NEVER_CORRECTED,
     RULES_0_4,
+    RULES_0_5,
     Compact,
     Configure,
     CorrectTime,
@@ -193,6 +194,11 @@ class ShardState:
         return self._executor.settings
 
     @property
+    def read_bytes(self) -> int:
+        """What the last entry's operations read, which bounds their results. Valid until the next read."""
+        return self._executor.limits.result_bytes_max - self._executor.budget
+
+    @property
     def rules(self) -> int:
         """Compare with `maintenance.RULES_0_4`. Any value above 0 implies `settings`."""
         return self._executor.rules
@@ -309,7 +315,7 @@ class ShardState:
         executor.end_entry()
         self.stamp, self._pins_paused = stamp, False
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
-        self._sessions.end_entry(stamp)
+        self._sessions.end_entry(stamp, shrink=executor.rules >= RULES_0_5)
         if executor.corrected is not corrected:
             self._skip_to(executor.corrected.stamp)
         if recorder.observer is not None:
@@ -496,7 +502,7 @@ class ShardState:
         source._taken_in_by = self
         self.stamp = max(self.stamp, source.stamp)
         self._sessions.absorb(source._sessions)
-        self._sessions.end_entry(self.stamp)
+        self._sessions.end_entry(self.stamp, shrink=self.rules >= RULES_0_5)
         self.absorbed = joined(self.absorbed, source.absorbed, Absorbed(whole.version, source.group))
         self._follow(whole)
         self.observer = self.observer or source.observer
@@ -513,7 +519,7 @@ class ShardState:
         if self._pins_paused:
             self._recorder.postpone_pins(self.stamp, max(0, stamp - self.stamp))
         self.stamp, self._pins_paused = max(self.stamp, stamp), False
-        self._sessions.end_entry(self.stamp)
+        self._sessions.end_entry(self.stamp, shrink=self.rules >= RULES_0_5)
         return True
 
     def _follow(self, descriptor: ShardDescriptor) -> None:

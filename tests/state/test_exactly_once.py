@@ -15,10 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.base.errors import Code
-from kvstore.operations import Cas, Failure, Mismatch, Put, Result
-from kvstore.state.command import Write
+from kvstore.operations import Batch, Cas, Failure, Get, Incr, Mismatch, Put, Result
+from kvstore.state.command import DecodedWrite, Maintain, Write
 from kvstore.state.exactly_once import ISSUED_AHEAD, SESSION_EXPIRED
-from kvstore.state.sessions import SLICE_MS
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate
+from kvstore.state.sessions import NOT_KEPT, SLICE_MS
 from kvstore.state.shard_meta import StateLimits
 from tests.state.machine import GROUP, OTHER, SESSION, STAMP, Machine, codes, descriptor, write
 
@@ -312,6 +314,45 @@ def test_bytes_evict_too() -> None:
     assert machine.state.answer_bytes <= 2_000
     assert machine.state.floor >= STAMP
     assert SESSION in machine.state._sessions.table
+
+
+def with_large_results(rules, *, reload=False):
+    """Another caller's write, and then six results of 100 kB in a table of 350 kB."""
+    machine = Machine(StateLimits(answer_bytes_max=350_000))
+    activate = Maintain.of(1, [Activate(Settings(0, 1, 1), rules)])
+    machine.state.apply_entry(6, 1, STAMP, [DecodedWrite(activate, [])])
+    machine.plain(Put(0, b"k", b"v" * 100_000))
+    machine.entry(write(Incr(1, b"other", 1), session=OTHER))
+    for number in range(1, 7):
+        machine.entry(counted_read(number), stamp=STAMP + number)
+        if reload:
+            machine.reload()
+    return machine
+
+
+def counted_read(number):
+    batch = Batch(1, [Put(0, b"count", b""), Get(0, b"k")])
+    return write(batch, session=b"%016d" % number, issued_at=STAMP + number)
+
+
+def test_large_results_evict_nothing_and_are_not_executed_again() -> None:
+    machine = with_large_results(RULES_0_5)
+    revision = machine.state.revision
+    assert machine.state.floor == 0
+    assert machine.state.answer_bytes <= 350_000
+    assert machine.entry(write(Incr(1, b"other", 1), session=OTHER))[0][0].value == b"1"
+    retries = [machine.entry(counted_read(number))[0][0] for number in range(1, 7)]
+    assert retries[:3] == [NOT_KEPT] * 3
+    assert [len(one.results[1].value) for one in retries[3:]] == [100_000] * 3
+    assert machine.state.revision == revision
+
+
+def test_a_restart_does_not_change_which_results_shrink() -> None:
+    assert with_large_results(RULES_0_5, reload=True).dump() == with_large_results(RULES_0_5).dump()
+
+
+def test_large_results_evict_others_under_the_earlier_rules() -> None:
+    assert with_large_results(RULES_0_4).state.floor == STAMP + 3
 
 
 def test_a_flood_of_sessions_is_bounded() -> None:
