@@ -1,7 +1,7 @@
-"""Disconnects clients that do not read, when changes for their keyspace's watches need the memory.
+"""Disconnects clients that do not read, when output for their keyspace that cannot be refused needs the memory.
 
-A node can refuse a read, but it cannot refuse a change that a watch is owed, and waiting for room would let stalled
-readers hold up those that keep up. A watch that is disconnected resumes where it was.
+A node can refuse a read, but not a change that a watch is owed, or the result of an applied write. Waiting for room
+would let stalled readers hold up those that keep up. A watch that is disconnected resumes where it was.
 
 Invariant: after `make_room`, a keyspace is within its share of the pool, or has no other stalled reader.
 """

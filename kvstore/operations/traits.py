@@ -29,6 +29,7 @@ from kvstore.operations.validation import check_mutation, check_read, check_seq,
 
 SCANNED_PER_COST = 16  # reading this many neighbouring keys takes as long as one write
 SEARCH_COST = 16  # of finding a time in history; enough for such a read to take turns with other bulk reads
+_ANY_BYTES = 1 << 62
 
 Operation = Mutation | ReadOperation
 Step = Operation | keys.Condition | etcd.Step
@@ -79,6 +80,7 @@ class Traits:
     one_shard: bool = False  # planned for one shard's range, so it is not routed again after a split or merge
     steps: Callable[[Any], Sequence[Step]] | None = None
     locks: Callable[[Any], list[Access]] = _nothing  # what must be unlocked for it to run
+    returns: Callable[[Any], list[keys.Scan]] = _nothing  # as part of a write, at most the values that these find
     longest_key: Callable[[Any], int] = lambda one: len(one.key)
     adds_data: Callable[[Any], bool] = lambda one: False
     count: Callable[[Any], int] | None = None  # operations charged to a rate limit; None = 1
@@ -122,6 +124,14 @@ def _etcd_locks(start: bytes, end: bytes, *, exclusive: bool = False) -> list[Ac
 def _leased_locks(one: keys.LeasedPut | etcd.Update) -> list[Access]:
     written = Access.of_key(one.key, exclusive=True)
     return [written, Access.of_key(leases.home_key(one.lease), exclusive=False)] if one.lease else [written]
+
+
+def _one_value(one: Any) -> list[keys.Scan]:
+    return [keys.Scan(0, one.key, one.key + b"\0", 1)]
+
+
+def _etcd_values(start: bytes, end: bytes, limit: int = 0) -> list[keys.Scan]:
+    return [keys.Scan(0, start, end, limit or TXN_VISITED_KEYS_MAX, _ANY_BYTES)]
 
 
 def _page_cost(one: Any, _: KeysIn) -> int:
@@ -188,7 +198,9 @@ _KEY_WRITE = Traits(
     locks=lambda one: [Access(one.key, one.key + b"\0", True)],
 )
 _PUT = replace(_KEY_WRITE, adds_data=_always)
-_CAS = replace(_KEY_WRITE, results=(int, keys.Mismatch), adds_data=lambda one: one.value is not None)
+_CAS = replace(
+    _KEY_WRITE, results=(int, keys.Mismatch), returns=_one_value, adds_data=lambda one: one.value is not None
+)
 _RANGE = Traits(
     results=(),
     access="read",
@@ -238,7 +250,7 @@ _OUTCOMES = (two_phase.Committed, keys.TxnDone, keys.BatchDone, keys.Mismatch)
 
 TRAITS: dict[type, Traits] = {
     # -- single keys
-    keys.Get: replace(_KEY_READ, since=None),
+    keys.Get: replace(_KEY_READ, since=None, returns=_one_value),
     keys.GetTtl: replace(_KEY_READ, results=(int, NoneType, leases.KeyLease)),
     keys.Put: replace(_PUT, since=None),
     keys.TimedPut: _PUT,
@@ -246,10 +258,10 @@ TRAITS: dict[type, Traits] = {
     keys.Delete: replace(_KEY_WRITE, since=None),
     keys.Cas: replace(_CAS, since=None),
     keys.TimedCas: _CAS,
-    keys.Incr: replace(_PUT, results=(keys.Found, keys.Mismatch)),
+    keys.Incr: replace(_PUT, results=(keys.Found, keys.Mismatch), returns=_one_value),
     keys.SetTtl: _KEY_WRITE,
     # -- ranges
-    keys.Scan: replace(_SCAN, since=None),
+    keys.Scan: replace(_SCAN, since=None, returns=lambda one: [one]),
     keys.ScanKeys: _SCAN,
     keys.ScanTtls: replace(_SCAN, results=(keys.TimedPage,)),
     keys.Count: replace(_SCAN, results=(keys.Counted,)),
@@ -308,6 +320,7 @@ TRAITS: dict[type, Traits] = {
         _FINISHING,
         results=(two_phase.Prepared,),
         priority=Priority.ORDINARY,
+        returns=lambda one: [] if one.txn is None else returned(one.txn),
         longest_key=lambda one: 0 if one.txn is None else longest_key(one.txn),
         adds_data=lambda one: one.txn is not None and adds_data(one.txn),
         cost=_prepare_cost,
@@ -357,6 +370,7 @@ TRAITS: dict[type, Traits] = {
         check=lambda one, limits: check_etcd_range(one),
         locks=lambda one: [] if one.revision else _etcd_locks(one.start, one.end),
         longest_key=lambda one: len(one.start),
+        returns=lambda one: [] if one.keys_only or one.count_only else _etcd_values(one.start, one.end, one.limit),
         cost=_etcd_range_cost,
     ),
     etcd.NestedTxn: replace(
@@ -366,13 +380,16 @@ TRAITS: dict[type, Traits] = {
         steps=etcd.steps_of,
         count=_nested_count,
     ),
-    etcd.Update: replace(_PUT, results=(etcd.Changed,), locks=_leased_locks),
+    etcd.Update: replace(
+        _PUT, results=(etcd.Changed,), locks=_leased_locks, returns=lambda one: _one_value(one) if one.previous else []
+    ),
     etcd.Remove: replace(
         _RANGE,
         results=(etcd.Changed,),
         access="write",
         needs=lambda one: [("write", one.start, one.end)],
         locks=lambda one: _etcd_locks(one.start, one.end, exclusive=True),
+        returns=lambda one: _etcd_values(one.start, one.end) if one.previous else [],
         cost=lambda one, keys_in: max(1, _etcd_keys(one.start, one.end, keys_in)),
     ),
     etcd.CompareRange: Traits(
@@ -429,6 +446,11 @@ def first_key(operation: Step) -> bytes:
 def footprint(operation: Step) -> list[Access]:
     """What must be unlocked for the operation to run. Empty if it ignores locks, as reads of history do."""
     return [access for one in _with_steps(operation) for access in TRAITS[type(one)].locks(one)]
+
+
+def returned(operation: Step) -> list[keys.Scan]:
+    """Where the values that a write may return come from, in either branch."""
+    return [scan for one in _with_steps(operation) for scan in TRAITS[type(one)].returns(one)]
 
 
 def needs(operation: Step) -> list[Need]:

@@ -13,10 +13,10 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KIB, SLICE_SECONDS
+from kvstore.base.limits import COST_BYTES, KIB, SLICE_SECONDS
 from kvstore.base.pool import BULK, SMALL
 from kvstore.operations import Failure, Result
-from kvstore.replica import read_path
+from kvstore.replica import large_results, read_path
 from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
@@ -160,6 +160,9 @@ class Applier:
             operations += len(results)
         environment.metrics.applies += operations
         environment.apply_left -= operations if operations > changes else changes
+        if state.read_bytes >= large_results.READ_MUCH_BYTES:
+            replica.measures_until_ms = environment.slow.iteration_ms + large_results.MEASURE_MS
+            environment.apply_left -= state.read_bytes // COST_BYTES  # so that the replies can leave first
         if own is not None:
             _account(replica, state, own)
             _answer(replica, state, own.requests, answers, releases)

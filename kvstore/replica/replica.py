@@ -32,7 +32,7 @@ from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
-from kvstore.replica import admin_command
+from kvstore.replica import admin_command, large_results
 from kvstore.replica.backlog import lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
@@ -75,8 +75,8 @@ class Replica:
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
         "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
         "has_damage", "healing", "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer",
-        "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads", "removed",
-        "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
+        "measures_until_ms", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -121,6 +121,7 @@ class Replica:
         self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leaders_seen = 0
+        self.measures_until_ms = 0  # boot clock; see large_results.py
         self._leader_term = 0  # of the last one
         self.operations_read = 0  # running total, from which placement derives the read load
         self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
@@ -318,8 +319,15 @@ class Replica:
             environment.metrics.lock_refusals += count
             reply(Results(frame.id, state.stamp, [LOCKED] * count))
             return None
-        self.maintainer.configure(state, self.raw.term)  # first, so that the settings apply to this write
         now_ms = environment.clock.boot_ms()
+        if now_ms < self.measures_until_ms:
+            if (reserved := large_results.reserve(environment, state.descriptor, operations, reply)) is None:
+                environment.metrics.proposals_dropped += count
+                environment.metrics.keyspace_shed[keyspace] += cost
+                reply(refusal(frame.id, Code.OVERLOADED, large_results.NO_ROOM))
+                return None
+            reply = reserved
+        self.maintainer.configure(state, self.raw.term)  # first, so that the settings apply to this write
         request = WriteRequest(
             frame_id=frame.id,
             reply=reply,

@@ -153,6 +153,8 @@ def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size
             raise ShareExceeded("too many responses are waiting for their readers")
         unsent.move(keyspace)
         unsent.resize(unsent.amount + 2 * size)  # the transport may copy it
+        if keyspace and not read:
+            connection.state.memory.stalled.make_room(unsent)
 
 
 async def push(request: web.BaseRequest, response: web.StreamResponse, keyspace: str, data: bytes, held: int) -> None:

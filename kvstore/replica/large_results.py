@@ -1,0 +1,68 @@
+"""Takes the memory for a write's large results before the write is queued.
+
+A short write can return megabytes, which cannot be refused once it is applied. Measuring them first reads every value
+twice, so a leader does that only for a while after an entry has read much. Until it notices, an iteration applies
+only a few megabytes of results (apply.py), and their replies displace stalled readers (base/stalled_readers.py).
+
+Invariant: the memory is held until the write is answered. The front end then charges the reply itself.
+Invariant: a write whose results are small is never refused here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from kvstore.base.limits import KIB
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES
+from kvstore.base.pool import BULK, SMALL, Hold
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.operations import Mutation, traits
+from kvstore.replica.environment import Environment
+from kvstore.replica.frames import PROBE_KEYS_MIN, PROBED_KEYS_MAX
+from kvstore.replica.requests import Answer, ReplyTo
+from kvstore.state.shard_meta import StateLimits
+from kvstore.storage.protocol import StateStore
+
+READ_MUCH_BYTES = 512 * KIB
+RESULT_BYTES_MAX = StateLimits().result_bytes_max
+MEASURE_MS = 600_000
+NO_ROOM = "too many large results are waiting for their readers"
+
+
+def reserve(
+    environment: Environment, shard: ShardDescriptor, operations: Sequence[Mutation], reply: ReplyTo
+) -> ReplyTo | None:
+    """What to reply through, or None if the write must be refused. Raises DamagedRecord."""
+    pool = environment.memory.responses
+    enough = RESULT_BYTES_MAX if pool.allows(shard.keyspace) else 2 * BULK_RESPONSE_BYTES
+    size = _measure(operations, environment.state_store, shard, enough)
+    if size <= UNMETERED_BYTES:
+        return reply
+    hold = pool.take(shard.keyspace, 2 * size, BULK if size > BULK_RESPONSE_BYTES else SMALL)  # and its encoding
+    return None if hold is None else partial(_answered, hold, reply)
+
+
+def _answered(hold: Hold, reply: ReplyTo, answer: Answer) -> None:
+    hold.release()
+    reply(answer)
+
+
+def _measure(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor, enough: int) -> int:
+    """About the size of the values that the writes would return now. Counting ends at `enough`."""
+    prefix, size, left = keyspace_prefix(shard.keyspace), 0, PROBED_KEYS_MAX
+    for scan in [scan for one in operations for scan in traits.returned(one)]:
+        low, high = max(prefix + scan.start, shard.start), min(prefix + scan.end, shard.end) if scan.end else shard.end
+        if low >= high:
+            continue
+        if high == low + b"\0":
+            pairs = [] if (record := store.get(low)) is None else [(low, record)]
+            left -= 1
+        else:
+            limit, room = min(scan.limit, left), min(scan.bytes_max, enough)
+            pairs, _ = store.page(low, high, limit=limit, bytes_max=room, reverse=scan.reverse)
+            left -= max(PROBE_KEYS_MIN, len(pairs))
+        size += sum([len(key) + len(record.value) for key, record in pairs])
+        if size >= enough or left <= 0:
+            break
+    return min(size, enough)
