@@ -25,6 +25,7 @@ from kvstore.base.errors import (
 )
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import ReplicaRole, Route
+from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.shard_ids import take_next
 from kvstore.placement.execution.replica_change import ReplicaChange
@@ -98,7 +99,7 @@ class ShardAdmin:
             await asyncio.sleep(PROPAGATION_SECONDS_MAX)
 
     async def transfer(self, shard: int, node: str) -> dict[str, Any]:
-        lasting = self._environment.cluster_version.at_least("0.5.0")  # an older leader would refuse the argument
+        lasting = self._environment.cluster_version.allows(Feature.LASTING_TRANSFERS)
         return await self._node.at_leader(shard, calls.transfer(shard=shard, node=node, lasting=lasting))
 
     async def split(

@@ -46,6 +46,7 @@ class Feature(StrEnum):
     YIELDING_PINS = "keeping history for a backup or a rewind without refusing writes"
     LINEAGE = "recording the cluster that a restore came from, and a follower's failures"
     DETOURS = "relaying watches and administrative requests around a cut link"
+    LASTING_TRANSFERS = "refusing a leader transfer that its target would undo"
     TIME_CORRECTION = "correcting the store's time"
 
 
@@ -70,6 +71,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.YIELDING_PINS: "0.5.0",
     Feature.LINEAGE: "0.5.0",
     Feature.DETOURS: "0.5.0",
+    Feature.LASTING_TRANSFERS: "0.5.0",
     Feature.TIME_CORRECTION: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
