@@ -2,7 +2,6 @@
 
 Invariant: a leader counts only if its node has just answered a linearizable read. A route keeps naming a dead leader
            until another is elected, which may be never.
-Invariant: health is relative here too: disks that stall together never take every node out of service.
 Called by: admin/node_admin.
 """
 
@@ -17,7 +16,6 @@ import msgspec
 from kvstore import operations as ops
 from kvstore.admin.catch_up import CatchUp
 from kvstore.base.errors import KVError, Unavailable
-from kvstore.base.health import STALLS, Severity
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.host.driver import HostDriver
 from kvstore.router.router import ShardRouter
@@ -79,13 +77,8 @@ class Readiness:
                 raise Unavailable(f"this node is still catching up in shard {shard}")
 
     def _check_disk(self) -> None:
-        """A stalled node falls behind, and its watches with it."""
-        health = self._environment.health
-        healthier = sum(health.severity_of(node) < Severity.FAILING for node in health.peers)
-        if 2 * healthier > len(health.peers):
-            for reason in health.record.reasons:
-                if reason.kind in STALLS:
-                    raise Unavailable(f"this node is unhealthy: {reason.text}")
+        if stall := self._environment.health.own_stall():
+            raise Unavailable(stall)
 
     def _samples(self, routes: list[Route]) -> list[Route]:
         """One shard for each leading node, and one for each set of voters that seems to lack a majority.

@@ -115,6 +115,15 @@ class NodeHealth:
         self.record = HealthRecord()
         self.peers: dict[str, Vitals] = {}  # by node id
 
+    def own_stall(self) -> str:
+        """Why this node should get no requests, or "". It falls behind, and its watches with it.
+
+        Invariant: disks that stall together never take every node out of service.
+        """
+        if 2 * sum(one.severity < Severity.FAILING for one in self.peers.values()) <= len(self.peers):
+            return ""
+        return next((f"this node is unhealthy: {one.text}" for one in self.record.reasons if one.kind in STALLS), "")
+
     def severity_of(self, node: str) -> Severity:
         """A peer that sends no vitals counts as healthy, since releases before 0.5.0 send none."""
         vitals = self.peers.get(node)

@@ -3,6 +3,7 @@
 Invariant: a pause of this process makes no disk look slow. A flush is timed in ticks, and any reason that a pause could
            cause must hold at two checks in a row.
 Invariant: a peer counts as unreachable only while another peer hears it, so a dead node makes no other node unhealthy.
+           A node that hears nobody says so, but gets no probation for it: all the others may be down.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class HealthMonitor:
         self._log_was_slow = False
         self._clock_checks = 0  # in a row at which the clock was off
         self._unreachable_checks: Counter[str] = Counter()  # likewise, by peer
+        self._alone_checks = 0  # likewise, at which it heard no peer
         self._stalls: dict[Ailment, tuple[str, int]] = {}  # the last text of each, and until when it is kept
         self._found: dict[Ailment, str] = {}  # the reasons as of the last check, without drop-outs
         self._acute: tuple[str, ...] = ()  # see `Vitals.acute`
@@ -79,6 +81,9 @@ class HealthMonitor:
             present = self._absences.present
             self._health.peers = {node: one for node, one in self._health.peers.items() if node in present}
             self._arrived_ms = {node: self._arrived_ms[node] for node in self._health.peers}
+            if present and self._alone_checks:
+                self._alone_checks = 0
+                self._publish(now_ms)
         if now_ms >= self._check_at_ms:
             self._check_at_ms = now_ms + CHECK_MS
             self._environment.cluster_time.keep_only(peers)
@@ -145,6 +150,7 @@ class HealthMonitor:
         elif found:
             self._probation.restart(now_ms)
         self._found = found
+        self._alone_checks = self._alone_checks + 1 if self._is_alone() else 0
         self._publish(now_ms)
         acute |= self._dropouts(now_ms)[1]
         self._acute = tuple(acute)
@@ -186,6 +192,9 @@ class HealthMonitor:
         names = ", ".join(sorted(map(self._environment.name_of, nodes)))
         return f"it cannot reach {names}, although other nodes can" if names else ""
 
+    def _is_alone(self) -> bool:
+        return len(self._absences.missing) > 1 and not self._absences.present
+
     def _dropouts(self, now_ms: int) -> tuple[int, dict[Ailment, str]]:
         """The remaining probation that more than half of the peers have imposed, and the reason if there is one."""
         peers = self._health.peers
@@ -199,7 +208,8 @@ class HealthMonitor:
 
     def _publish(self, now_ms: int) -> None:
         imposed_ms, dropouts = self._dropouts(now_ms)
-        reasons = tuple([Reason(kind, text) for kind, text in (self._found | dropouts).items()])
+        alone = {Ailment.UNREACHABLE: "it hears none of its peers"} if self._alone_checks >= UNREACHABLE_CHECKS else {}
+        reasons = tuple([Reason(kind, text) for kind, text in (self._found | dropouts | alone).items()])
         record = HealthRecord(reasons, max(imposed_ms, self._probation.left_ms(now_ms)))
         before, self._health.record = self._health.record, record
         for reason in reasons:

@@ -36,6 +36,10 @@ class Availability:
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
 
+    def stall(self) -> str:
+        """Why this node's disk makes it unfit to serve, or ""."""
+        return self._router.environment.health.own_stall()
+
     def route(self, keyspace: int) -> Route | None:
         """The keyspace's only shard."""
         if keyspace not in self._shards:

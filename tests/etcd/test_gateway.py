@@ -186,6 +186,18 @@ def test_a_stopping_node_ends_its_streams_and_the_other_reports_no_leader(key):
         assert (status, error["message"]) == (503, "etcdserver: no leader")
 
 
+@pytest.mark.slow
+def test_a_node_whose_disk_stalls_is_not_healthy(monkeypatch):
+    with ThreadedCluster(2, etcd_listen=("127.0.0.1:0",)) as cluster:
+        stalled, other = cluster.etcd_address("n1"), cluster.etcd_address("n2")
+        eventually(lambda: fetch(stalled, "/health")[0] == 200)
+        monitor = cluster.nodes["n1"].host.health
+        monkeypatch.setattr(monitor, "_slow_flush", lambda: "a flush waits")
+        eventually(lambda: fetch(stalled, "/health")[1].get("reason") == "this node is unhealthy: a flush waits")
+        assert (fetch(stalled, "/readyz")[0], fetch(stalled, "/livez")[0]) == (503, 200)
+        eventually(lambda: fetch(other, "/health")[0] == 200)
+
+
 def test_unsupported_rpcs_name_real_commands(address):
     for route, command in REPLACEMENTS.values():
         if route:

@@ -301,6 +301,15 @@ async def test_a_distant_leader_gets_the_whole_election_timeout(nodes):
 
 
 @simulated_nodes()
+async def test_a_node_that_hears_nobody_says_so_until_it_hears_a_peer(nodes):
+    heal = nodes.cut("n1", "n2", "n3")
+    await asyncio.sleep(10)
+    assert [nodes.ailments(name) for name in nodes.names] == [["unreachable"], [], []]
+    heal()
+    await until(lambda: not nodes.ailments("n1"), seconds=10)
+
+
+@simulated_nodes()
 async def test_a_dead_node_makes_no_other_unhealthy(nodes):
     nodes.cluster.pause("n3")
     for _ in range(20):

@@ -45,7 +45,9 @@ class Maintenance:
         ]
 
     async def read_problem(self, keyspace: str) -> str:
-        """Why a linearizable read fails, or ""."""
+        """Why this node is not ready for linearizable reads, or ""."""
+        if stall := self._availability.stall():
+            return stall
         if not self._directory.get(keyspace).has_leader():
             return "RAFT NO LEADER"
         return "" if await self._availability.can_read(keyspace) else "RANGE ERROR"
