@@ -80,7 +80,7 @@ class Traits:
     one_shard: bool = False  # planned for one shard's range, so it is not routed again after a split or merge
     steps: Callable[[Any], Sequence[Step]] | None = None
     locks: Callable[[Any], list[Access]] = _nothing  # what must be unlocked for it to run
-    returns: Callable[[Any], list[keys.Scan]] = _nothing  # as part of a write, at most the values that these find
+    returns: Callable[[Any], list[keys.Scan]] | None = None  # in a write, at most the values that these find
     longest_key: Callable[[Any], int] = lambda one: len(one.key)
     adds_data: Callable[[Any], bool] = lambda one: False
     count: Callable[[Any], int] | None = None  # operations charged to a rate limit; None = 1
@@ -450,7 +450,7 @@ def footprint(operation: Step) -> list[Access]:
 
 def returned(operation: Step) -> list[keys.Scan]:
     """Where the values that a write may return come from, in either branch."""
-    return [scan for one in _with_steps(operation) for scan in TRAITS[type(one)].returns(one)]
+    return [scan for one in _with_steps(operation) if (of := TRAITS[type(one)].returns) for scan in of(one)]
 
 
 def needs(operation: Step) -> list[Need]:

@@ -161,7 +161,7 @@ class Applier:
         environment.metrics.applies += operations
         environment.apply_left -= operations if operations > changes else changes
         if state.read_bytes >= large_results.READ_MUCH_BYTES:
-            replica.measures_until_ms = environment.slow.iteration_ms + large_results.MEASURE_MS
+            replica.large_results.expect_more()
             environment.apply_left -= state.read_bytes // COST_BYTES  # so that the replies can leave first
         if own is not None:
             _account(replica, state, own)

@@ -1,8 +1,8 @@
 """Takes the memory for a write's large results before the write is queued.
 
 A short write can return megabytes, which cannot be refused once it is applied. Measuring them first reads every value
-twice, so a leader does that only for a while after an entry has read much. Until it notices, an iteration applies
-only a few megabytes of results (apply.py), and their replies displace stalled readers (base/stalled_readers.py).
+twice. So a leader measures only the first write of each entry, until that or apply finds large results, and then all
+writes for a while. Replies that escape this displace stalled readers (base/stalled_readers.py).
 
 Invariant: the memory is held until the write is answered. The front end then charges the reply itself.
 Invariant: a write whose results are small is never refused here.
@@ -28,19 +28,33 @@ READ_MUCH_BYTES = 512 * KIB
 RESULT_BYTES_MAX = StateLimits().result_bytes_max
 MEASURE_MS = 600_000
 NO_ROOM = "too many large results are waiting for their readers"
+_RETURNING = traits.kinds_with(lambda row: row.returns or row.steps)
 
 
-def reserve(
-    environment: Environment, shard: ShardDescriptor, operations: Sequence[Mutation], reply: ReplyTo
-) -> ReplyTo | None:
-    """What to reply through, or None if the write must be refused. Raises DamagedRecord."""
-    pool = environment.memory.responses
-    enough = RESULT_BYTES_MAX if pool.allows(shard.keyspace) else 2 * BULK_RESPONSE_BYTES
-    size = _measure(operations, environment.state_store, shard, enough)
-    if size <= UNMETERED_BYTES:
-        return reply
-    hold = pool.take(shard.keyspace, 2 * size, BULK if size > BULK_RESPONSE_BYTES else SMALL)  # and its encoding
-    return None if hold is None else partial(_answered, hold, reply)
+class LargeResults:
+    """One per replica."""
+
+    __slots__ = ("_environment", "until_ms")
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self.until_ms = 0  # every write is measured before this time on the boot clock
+
+    def expect_more(self) -> None:
+        self.until_ms = self._environment.clock.boot_ms() + MEASURE_MS
+
+    def reserve(self, shard: ShardDescriptor, operations: Sequence[Mutation], reply: ReplyTo) -> ReplyTo | None:
+        """What to reply through, or None if the write must be refused. Raises DamagedRecord."""
+        if _RETURNING.isdisjoint(map(type, operations)):
+            return reply
+        pool = self._environment.memory.responses
+        enough = RESULT_BYTES_MAX if pool.allows(shard.keyspace) else READ_MUCH_BYTES
+        size = _measure(operations, self._environment.state_store, shard, enough)
+        if size <= UNMETERED_BYTES:
+            return reply
+        self.expect_more()
+        hold = pool.take(shard.keyspace, 2 * size, BULK if size > BULK_RESPONSE_BYTES else SMALL)  # and its encoding
+        return None if hold is None else partial(_answered, hold, reply)
 
 
 def _answered(hold: Hold, reply: ReplyTo, answer: Answer) -> None:

@@ -32,13 +32,14 @@ from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
-from kvstore.replica import admin_command, large_results
+from kvstore.replica import admin_command
 from kvstore.replica.backlog import lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.frames import check_features, command_of, weigh
 from kvstore.replica.healing import Healing
+from kvstore.replica.large_results import NO_ROOM, LargeResults
 from kvstore.replica.lease_clock import LeaseClock
 from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
@@ -72,11 +73,47 @@ class Replica:
 
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
-        "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
-        "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
-        "has_damage", "healing", "installing", "leaders_seen", "lease_clock", "lock_waits", "log", "maintainer",
-        "measures_until_ms", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
-        "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
+        "__dict__",
+        "_deposed_at_ms",
+        "_freezing",
+        "_held_at_ms",
+        "_leader_term",
+        "_led",
+        "_route_touched",
+        "_routed",
+        "backup_failed",
+        "bulk_reads",
+        "committed",
+        "corrupt",
+        "countdown",
+        "environment",
+        "failed",
+        "group",
+        "has_damage",
+        "healing",
+        "installing",
+        "large_results",
+        "leaders_seen",
+        "lease_clock",
+        "lock_waits",
+        "log",
+        "maintainer",
+        "node_of",
+        "on_empty_entry",
+        "operations_read",
+        "peers_gone",
+        "proposals",
+        "raw",
+        "reads",
+        "removed",
+        "removed_at_ms",
+        "replica_id",
+        "settled_as",
+        "splits",
+        "stamps",
+        "starting",
+        "state",
+        "witness",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -101,6 +138,7 @@ class Replica:
         self.proposals = Proposals(environment.memory.writes)
         self.maintainer = Maintainer(self.proposals, environment)
         self.lock_waits = LockWaits(self.proposals, environment)
+        self.large_results = LargeResults(environment)
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         context_prefix = f"{replica_id}.{environment.boot}.".encode()
@@ -121,7 +159,6 @@ class Replica:
         self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leaders_seen = 0
-        self.measures_until_ms = 0  # boot clock; see large_results.py
         self._leader_term = 0  # of the last one
         self.operations_read = 0  # running total, from which placement derives the read load
         self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
@@ -320,11 +357,11 @@ class Replica:
             reply(Results(frame.id, state.stamp, [LOCKED] * count))
             return None
         now_ms = environment.clock.boot_ms()
-        if now_ms < self.measures_until_ms:
-            if (reserved := large_results.reserve(environment, state.descriptor, operations, reply)) is None:
+        if now_ms < self.large_results.until_ms or not self.proposals.staged:
+            if (reserved := self.large_results.reserve(state.descriptor, operations, reply)) is None:
                 environment.metrics.proposals_dropped += count
                 environment.metrics.keyspace_shed[keyspace] += cost
-                reply(refusal(frame.id, Code.OVERLOADED, large_results.NO_ROOM))
+                reply(refusal(frame.id, Code.OVERLOADED, NO_ROOM))
                 return None
             reply = reserved
         self.maintainer.configure(state, self.raw.term)  # first, so that the settings apply to this write

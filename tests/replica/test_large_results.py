@@ -23,10 +23,9 @@ LARGE = {
 }
 
 
-async def leader_that_has_read_much(world):
+async def leader_with_values(world):
     leader = await world.leader()
     await send(leader, Put(0, b"large", VALUE), Put(0, b"small", b"1"))
-    await send(leader, LARGE["batch"])
     return leader
 
 
@@ -34,7 +33,7 @@ async def leader_that_has_read_much(world):
 @simulated
 async def test_a_burst_gets_only_its_share(kind):
     async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
-        leader = await leader_that_has_read_much(world)
+        leader = await leader_with_values(world)
         pool = leader.replica.environment.memory.responses
         burst = [send(leader, LARGE[kind]) for _ in range(60)]
         assert pool.total // 3 < pool.used < pool.total * 2 // 3
@@ -47,12 +46,23 @@ async def test_a_burst_gets_only_its_share(kind):
 @simulated
 async def test_small_results_pass_a_full_pool():
     async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
-        leader = await leader_that_has_read_much(world)
+        leader = await leader_with_values(world)
         pool = leader.replica.environment.memory.responses
         with Hold(pool, "slow readers", pool.total):
             assert (await send(leader, LARGE["batch"])).definite
             small = Txn(0, [], [Get(0, b"small"), Scan(0, b"a", b"", limit=1, reverse=True), Put(0, b"large", b"")])
             assert (await send(leader, small)).results[0].results[0].value == b"1"
+
+
+@simulated
+async def test_large_results_behind_a_small_write_are_noticed_when_they_are_applied():
+    async with World() as world:
+        leader = await leader_with_values(world)
+        await asyncio.gather(send(leader, Put(0, b"z", b"")), send(leader, LARGE["batch"]))
+        await asyncio.sleep(1)
+        writes = send(leader, Put(0, b"z", b"")), send(leader, LARGE["batch"])
+        assert leader.replica.environment.memory.responses.used > 2 * len(VALUE)
+        await asyncio.gather(*writes)
 
 
 def test_etcd_steps_count_only_if_they_return_values():
