@@ -16,6 +16,7 @@ from typing import TypeVar
 
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import SLICE_SECONDS
+from kvstore.base.memory import BULK_RESPONSE_BYTES
 
 GAP_ITERATIONS = 6  # what a small request needs from arrival to response; idle ones take microseconds
 MAPPED_PER_STEP = 64
@@ -92,6 +93,13 @@ class Slices:
         self._work = work
         self._keyspace = keyspace
         self._until = work.perf() + SLICE_SECONDS
+
+    def holding(self, size: int) -> Slices:
+        """For a job on data that no pool is charged for. With much of it, the job never waits, or such jobs would pile
+        up. A write's results are such data: converting them takes about as long as applying the write did."""
+        if size > BULK_RESPONSE_BYTES:
+            self._until = inf
+        return self
 
     @property
     def used_up(self) -> bool:

@@ -97,13 +97,7 @@ class Link:
     async def _read(self) -> None:
         try:
             while True:
-                message = await self.channel.receive()
-                self._quiet_looks, self.is_silent = 0, False
-                for reply in stream.decode_replies(message):
-                    if isinstance(reply, Results | Refused):
-                        future = self.waiting.pop(reply.id, None)
-                        if future is not None and not future.done():
-                            future.set_result(reply)
+                self._on_message(await self.channel.receive())
         except ChannelClosed as error:
             logger.debug("forwarding stream ended: %s", error)
         except Invalid as error:
@@ -116,6 +110,15 @@ class Link:
                     future.set_exception(Timeout("the connection to the leader broke; the outcome is unknown"))
             self.waiting.clear()
             await self.socket.close()
+
+    def _on_message(self, message: bytes) -> None:
+        """A function of its own, so that an idle link keeps no message of megabytes."""
+        self._quiet_looks, self.is_silent = 0, False
+        for reply in stream.decode_replies(message):
+            if isinstance(reply, Results | Refused):
+                future = self.waiting.pop(reply.id, None)
+                if future is not None and not future.done():
+                    future.set_result(reply)
 
     def watch(self, has_moved: Callable[[int], bool], timeout_scale: float) -> None:
         """A paused node, or one behind a cut link, keeps its connections open. Notice its silence, and then end the

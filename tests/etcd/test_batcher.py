@@ -1,6 +1,7 @@
 """The batcher on virtual time, with a service that records its calls."""
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -204,3 +205,23 @@ async def test_gets_do_not_share_a_call_with_ranges():
         [batcher.read(service.call(), Range(0, key, end)) for key, end in [(b"a", b"z"), (b"k", b"k\0")] * 2]
     )
     assert [one["keys"] for one in service.calls] == [[b"a"] * 2, [b"k"] * 2]
+
+
+@simulated
+async def test_a_batch_keeps_no_result_while_its_other_requests_are_retried():
+    class Large:
+        pass
+
+    results = weakref.WeakSet()
+
+    def respond(keys):
+        assert not results
+        results.add(first := Large())
+        return [first, *[ANSWERS_TOO_LARGE] * (len(keys) - 1)]
+
+    async def put(key):
+        await batcher.write(service.call(), Put(0, key, b""))
+
+    service, batcher = Service(respond), Batcher()
+    await asyncio.gather(*map(put, KEYS))
+    assert [len(one["keys"]) for one in service.calls] == list(range(len(KEYS), 0, -1))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 
@@ -79,3 +79,13 @@ async def test_a_job_pauses_only_once_its_slice_is_used_up():
     await slices.pause()
     assert ran
     assert not slices.used_up
+
+
+@pytest.mark.parametrize(("held", "waits"), [(1_000, True), (1_000_000, False)])
+async def test_a_job_that_holds_much_uncharged_data_never_waits(held, waits) -> None:
+    rounds = Rounds()
+    slices = LongWork(count().__next__).slices(1).holding(held)
+    first = rounds.number
+    assert await slices.map(str, range(1_000)) == list(map(str, range(1_000)))
+    assert (rounds.number > first) is waits
+    rounds.stop()

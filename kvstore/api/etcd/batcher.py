@@ -60,6 +60,18 @@ Finish = Callable[[Call, Any], Any]
 """Converts a result to the value of its future, which saves the caller a task. May raise RpcError."""
 
 
+class _Answered:
+    def done(self) -> bool:
+        return True
+
+    def set_result(self, _: Any, /) -> None: ...
+
+    def set_exception(self, _: BaseException, /) -> None: ...
+
+
+_ANSWERED = _Answered()
+
+
 class _Mode(IntEnum):
     WRITE = 0
     LINEARIZABLE = 1
@@ -278,7 +290,9 @@ class Batcher:
                     await asyncio.gather(*[self._complete(part, mode, deadline) for part in parts])
                     return
                 results = [Failure(error.code, error.message, error.definite, error.reason)] * len(requests)
-            if _deliver(requests, results, may_retry=loop.time() + 2 * RETRY_SECONDS < deadline) == len(requests):
+            left = _deliver(requests, results, may_retry=loop.time() + 2 * RETRY_SECONDS < deadline)
+            del results  # no pool is charged for them, so they must not wait for the next attempt
+            if left == len(requests):
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _send(self, requests: list[_Request], mode: _Mode, timeout_ms: int) -> list[Result]:
@@ -331,6 +345,7 @@ def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool
     for request, result in zip(requests, results, strict=True):
         if type(result) is not Failure:
             receiver, finish = request.receiver, request.finish
+            request.receiver = _ANSWERED  # a future keeps its result, and the batch may last for seconds
             if not receiver.done():
                 try:
                     receiver.set_result(result if finish is None else finish(request.call, result))

@@ -32,6 +32,7 @@ from kvstore.operations.etcd import (
     Update,
     steps_of,
 )
+from kvstore.state.session import result_weight
 
 _KEYS_FIELD = {"response_range": "kvs", "response_delete_range": "prev_kvs", "response_put": "prev_kv"}
 
@@ -123,7 +124,8 @@ class _KvService:
         changed = done.results[0]
         assert isinstance(changed, Changed)
         head = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=changed.count)
-        parts = previous.get(id(remove)) or await _serialize(head, "prev_kvs", changed.previous, call.slices())
+        slices = call.slices().holding(result_weight(changed))
+        parts = previous.get(id(remove)) or await _serialize(head, "prev_kvs", changed.previous, slices)
         return Composed(head, "prev_kvs", parts)
 
     async def compact(self, call: Call, request: Message) -> Message:
@@ -192,7 +194,7 @@ class _KvService:
             elif len(items) == len(steps) == 1:
                 add_key_values(getattr(part, field), items)
             elif items:
-                slices = slices or call.slices()
+                slices = slices or call.slices().holding(result_weight(done))
                 step.keys.extend(await _serialize(part, field, items, slices))
         if unread := [step for step in steps if step.result is None]:
             try:

@@ -38,6 +38,7 @@ from kvstore.operations import (
 )
 from kvstore.operations.batches import fenced, unfenced
 from kvstore.service.protocol import DataService
+from kvstore.state.session import result_weight
 
 _PARAMETERS = frozenset({"fence", "timeout_ms"})
 
@@ -61,7 +62,7 @@ class TxnEndpoint:
         txn.seq = session.seq
         done = unfenced(await call.write(fenced(txn, fence), session), fence)
         encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
-        return document(request, await self._service.slices(keyspace).run(encoding))
+        return document(request, await self._service.slices(keyspace).holding(result_weight(done)).run(encoding))
 
     async def batch(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
@@ -80,7 +81,7 @@ class TxnEndpoint:
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
         assert len(result.results) == len(operations)
         convert = partial(result_document, packed=format_of(request) is Format.MSGPACK)
-        results = await self._service.slices(keyspace).map(convert, result.results)
+        results = await self._service.slices(keyspace).holding(result_weight(result)).map(convert, result.results)
         return document(request, {"revision": result.revision, "results": results}, etag=result.revision)
 
 
