@@ -20,6 +20,7 @@ from aiohttp import web
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.api.stream.session import StreamSession
+from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
 from kvstore.base.pool import Pool
 from kvstore.operations import Found
 from kvstore.testing.polling import until
@@ -213,6 +214,25 @@ async def test_unfinished_bodies_have_a_budget(start: Serve) -> None:
     for writer in writers:
         writer.transport.abort()
     await until(lambda: pool.used == 0)
+
+
+async def test_large_headers_have_a_budget(start: Serve) -> None:
+    memory = Memory(BUDGET_BYTES_MIN)
+    api: Served = await start(memory=memory)
+    request = b"GET /v1/kv/default/k HTTP/1.1\r\nHost: x\r\n" + b"X: %b\r\n" % (b"x" * 8_000) * 100 + b"\r\n"
+    writers, statuses = [], []
+    for _ in range(8):  # an idle connection keeps its last request
+        reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+        writer.write(request)
+        writers.append(writer)
+        statuses.append(int((await reader.readline()).split()[1]))
+    assert (statuses[0], statuses[-1]) == (404, 429)
+    assert json.loads((await reader.read()).partition(b"\r\n\r\n")[2])["code"] == "OVERLOADED"
+    assert memory.requests.used < 0.6 * memory.requests.total
+    await others_are_served(api)
+    for writer in writers:
+        writer.transport.abort()
+    await until(lambda: memory.requests.used == 0)
 
 
 async def test_a_reader_that_stops_is_cut_off(start: Serve) -> None:

@@ -8,6 +8,7 @@ All reads and writes go through the transport, so it may be a TLS transport.
 Invariant: responses leave in request order. The fast path starts only when every earlier request is answered, and
            input that arrives meanwhile is held back, with reading paused.
 Invariant: what was passed to `charge_response` or `push` stays charged until the socket has taken it.
+Invariant: large request headers are charged for as long as aiohttp may keep them, or refused.
 Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
 Invariant: a client that half-closes a plaintext connection gets the responses to its complete requests, unless the
            handler calls `close_on_eof`.
@@ -27,6 +28,7 @@ from aiohttp import web
 from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
 from kvstore.api.http.refusal_pace import RefusalPace
+from kvstore.api.http.rendered import HeadEnd, rendered
 from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
 from kvstore.api.http.request_turns import RequestTurns
 from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
@@ -50,6 +52,7 @@ _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes th
 _RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
 _KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/[a-z]{1,20}/([^/? ]{1,200})")
 _NEVER_SECONDS = 10 * 365 * 86_400.0
+_NO_ROOM_FOR_HEADS = "too many requests with large headers are in progress"
 
 
 Send = Callable[[bytes, bool], None]
@@ -185,6 +188,7 @@ class Connection(asyncio.Protocol):
         self.has_client_slot = has_client_slot
         self.plaintext_refused = False
         self.unsent = Hold(state.memory.responses, "")
+        self._heads = Hold(state.memory.requests, "")
         self._encrypted = False
         self._slot = slot
         self._loop = asyncio.get_running_loop()
@@ -238,6 +242,7 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         del self.state.connections[self]
+        self._heads.release()
         self.unsent.release()
         self.state.memory.stalled.discard(self.unsent)
         self.state.slots.release(self.slot)
@@ -315,7 +320,30 @@ class Connection(asyncio.Protocol):
             if fast_path.begin(request, self._send, self.transport):
                 return
             self._in_fast_path = False
-        self._handler.data_received(data)
+        if not self._scanner.large_heads or self._charge_heads():
+            self._handler.data_received(data)
+        else:
+            self._refuse_head()
+
+    def _charge_heads(self) -> bool:
+        """False if there is no room. aiohttp keeps headers as bytes and as text, until the next request."""
+        heads, held = self._scanner.large_heads, self._heads
+        for number in [number for number in heads if number < self._answered]:
+            del heads[number]
+        size = 2 * sum(heads.values())
+        if size > held.amount and held.pool.admit(held.keyspace, size - held.amount) is None:
+            return False
+        held.resize(size)
+        return True
+
+    def _refuse_head(self) -> None:
+        if not (self._in_handler or self._scanner.begun > self._answered + 1):
+            response = problem(CODES[Code.OVERLOADED], _NO_ROOM_FOR_HEADS, headers={"Connection": "close"})
+            refused = rendered(response)
+            self.transport.write(refused.head + HeadEnd().now() + refused.body)
+            if self.linger():
+                return
+        self.disconnect(_NO_ROOM_FOR_HEADS)
 
     def _skips_pacing(self, data: bytes) -> bool:
         """A renewal does not wait for the refusal of an earlier request. Only one passes in each wait, so refused

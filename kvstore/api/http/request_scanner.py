@@ -16,8 +16,8 @@ from dataclasses import dataclass
 import httptools
 
 HEAD_BYTES_MAX = 8_000  # without the target
-TARGET_BYTES_MAX = 16_000  # holds a percent-encoded long key
 HEADERS_MAX = 100
+LARGE_HEAD_BYTES = 16_000  # with the target; holds a percent-encoded long key
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class ScannedRequest:
 class _Callbacks:
     """What httptools reported. Separate from the scanner, which would form a reference cycle with its parser."""
 
-    __slots__ = ("begun", "body", "complete", "fields", "target")
+    __slots__ = ("begun", "body", "complete", "fields", "head_bytes", "large_heads", "target")
 
     def __init__(self) -> None:
         self.begun = 0
@@ -41,15 +41,22 @@ class _Callbacks:
         self.target = b""
         self.fields: list[tuple[bytes, bytes]] = []
         self.body = b""
+        self.head_bytes = 0
+        self.large_heads: dict[int, int] = {}
 
     def on_message_begin(self) -> None:
         self.begun += 1
+        self.head_bytes = 0
 
     def on_url(self, target: bytes) -> None:
         self.target = target
+        self.head_bytes += len(target)
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self.fields.append((name.lower(), value))
+        self.head_bytes = size = self.head_bytes + len(name) + len(value)
+        if size > LARGE_HEAD_BYTES:
+            self.large_heads[self.begun] = size
 
     def on_body(self, body: bytes) -> None:
         self.body = body  # one call per chunk, except with Transfer-Encoding
@@ -61,13 +68,16 @@ class _Callbacks:
 class RequestScanner:
     """`wanted` maps lower-case header names to the spelling under which they are returned."""
 
-    __slots__ = ("_parser", "_seen", "_wanted", "begun")
+    __slots__ = ("_parser", "_seen", "_wanted", "begun", "large_heads")
 
     def __init__(self, wanted: Mapping[bytes, str]) -> None:
         self._wanted = wanted
         self._seen = _Callbacks()
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self._seen)
         self.begun = 0  # requests whose first byte has been seen
+        self.large_heads = (
+            self._seen.large_heads
+        )  # bytes so far, by request number; the caller removes them
 
     @property
     def complete(self) -> int:
@@ -95,7 +105,7 @@ class RequestScanner:
         method, fields = parser.get_method(), dict(pairs)
         if (
             len(data) - len(body) - len(seen.target) > HEAD_BYTES_MAX
-            or len(seen.target) > TARGET_BYTES_MAX
+            or seen.head_bytes > LARGE_HEAD_BYTES
             or not len(fields) == len(pairs) <= HEADERS_MAX
             or not data.startswith(b"%b %b HTTP/1.1\r\n" % (method, seen.target))
             or b"host" not in fields

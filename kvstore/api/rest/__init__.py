@@ -3,5 +3,5 @@
 Read first: kv (one request from start to finish), arguments (parsing), call (execution), fast_path.
 
 Invariant: nothing is proposed until the whole request is validated.
-Invariant: kv and fast_path return identical responses. When a response in kv changes, update rendered too.
+Invariant: kv and fast_path return identical responses. When a response in kv changes, update http/rendered too.
 """

@@ -21,6 +21,16 @@ from kvstore.api.http.browser_guard import GUARD_HEADERS, BrowserGuard
 from kvstore.api.http.connection import Send, charge_response
 from kvstore.api.http.identity import identify
 from kvstore.api.http.in_flight import InFlight
+from kvstore.api.http.rendered import (
+    ABSENT,
+    HeadEnd,
+    Rendered,
+    delete_answer,
+    found_answer,
+    put_answer,
+    refused_answer,
+    rendered,
+)
 from kvstore.api.http.request_scanner import ScannedRequest
 from kvstore.api.middleware import Fatal, problem_for
 from kvstore.api.rest.arguments import (
@@ -36,16 +46,6 @@ from kvstore.api.rest.arguments import (
 from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import UNSUPPORTED_ON_WRITES
 from kvstore.api.rest.kv import mismatch
-from kvstore.api.rest.rendered import (
-    ABSENT,
-    HeadEnd,
-    Rendered,
-    delete_answer,
-    found_answer,
-    put_answer,
-    refused_answer,
-    rendered,
-)
 from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.memory import UNMETERED_BYTES
