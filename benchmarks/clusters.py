@@ -169,7 +169,7 @@ async def fill(
     await flush(cluster)  # instead of during the first round
 
 
-async def flush(cluster: ProcessCluster) -> None:
+async def flush(cluster: ProcessCluster, attempts: int = 20) -> None:
     """Return once every node has flushed what it had applied. A node does that before it serves a backup."""
     rows, _ = await _views(cluster)  # a node's own view includes replicas that were removed
     chosen = {(one["node"], row["keyspace"]): row for row in rows for one in row["replicas"]}
@@ -178,7 +178,13 @@ async def flush(cluster: ProcessCluster) -> None:
         start = quote(row["start"])
         await cluster.ask(name, "GET", f"/v1/shards/{row['id']}/backup?start={start}&end={start}%00")
 
-    await asyncio.gather(*(back_up_one_key(name, row) for (name, _), row in chosen.items()))
+    backups = (back_up_one_key(name, row) for (name, _), row in chosen.items())
+    for error in filter(None, await asyncio.gather(*backups, return_exceptions=True)):
+        if not attempts or not isinstance(error, AssertionError):
+            raise error
+        await asyncio.sleep(POLL_SECONDS)  # a shard may have been merged or moved meanwhile
+        return await flush(cluster, attempts - 1)
+    return None
 
 
 async def with_flush(cluster: ProcessCluster, seconds: float, writes: Awaitable[T]) -> T:

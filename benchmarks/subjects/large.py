@@ -25,8 +25,8 @@ from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster
 
 MEGABYTES = {"full": (1_000, 10_000), "quick": (40,), "smoke": (1,)}
-VALUE_BYTES = 1_000
-KEYS_PER_PUT = 1_000
+VALUE_BYTES = 4_000
+KEYS_PER_PUT = 250
 STEADY_KEYS = [b"steady:%04d" % number for number in range(1_000)]
 SAMPLE_SECONDS = 0.1
 RESTART_SECONDS_MAX = 600
@@ -38,7 +38,7 @@ async def measure(run: Run) -> list[Table]:
 
 async def _measure(run: Run, megabytes: int) -> Table:
     keys, folder = megabytes * 1_000_000 // VALUE_BYTES, run.new_folder()
-    table = Table([f"{megabytes:,} MB in values of 1 kB", *COLUMNS, "Peak memory, MiB", "State file, MiB"])
+    table = Table([f"{megabytes:,} MB in values of 4 kB", *COLUMNS, "Peak memory, MiB", "State file, MiB"])
 
     async def row(label: str, work: Awaitable[object]) -> None:
         """Memory and file are those of the node with the most."""
