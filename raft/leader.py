@@ -84,7 +84,8 @@ def send_appends(core: Core, peer_id: int, progress: Progress, commit: int) -> N
             return
         try:
             log_term = log.term(low - 1)
-            entries = log.slice(low=low, high=last_index + 1, bytes_max=core.config.append_bytes_max) if fresh else []
+            bytes_max = min(core.config.append_bytes_max, progress.inflights.bytes_max)
+            entries = log.slice(low=low, high=last_index + 1, bytes_max=bytes_max) if fresh else []
         except LogCompacted:
             _send_snapshot(core, peer_id, progress)
             return

@@ -222,6 +222,11 @@ class RawNode:
         assert self._core.config.check_quorum or not enabled
         self._core.lease_reads = enabled
 
+    def limit_inflight(self, bytes_max: int) -> None:
+        """Use a lower limit than `Config.inflight_bytes_max` from now on, as when many groups share a node's memory."""
+        assert bytes_max > 0
+        self._core.tracker.limit_inflight(min(bytes_max, self._core.config.inflight_bytes_max))
+
     def transfer_leader(self, to_id: int) -> None:
         """Transfer leadership. Raises NotLeader, or StepRefused if `to_id` is not a voter."""
         core = self._core

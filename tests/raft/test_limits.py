@@ -117,6 +117,17 @@ def test_inflight_bytes_are_bounded() -> None:
     assert [message.entries[0].index for message in sent if message.entries] == [4]
 
 
+def test_the_limit_on_inflight_bytes_can_change_and_also_bounds_one_append() -> None:
+    leader = Lone(voters=(1, 2), inflight_bytes_max=20)
+    leader.lead_with_commit()
+    leader.node.limit_inflight(10)
+    leader.node.propose_many([b"x" * 5] * 10)
+    assert _appends(leader) == [[2, 3]]
+    leader.node.limit_inflight(1_000)
+    sent = leader.acknowledge(2, 3)
+    assert [entry.index for message in sent for entry in message.entries] == [4, 5, 6, 7]
+
+
 def test_a_full_pipeline_is_probed_when_nothing_comes_back() -> None:
     """All of it may be lost: two heartbeats that are answered while no append is lead to an empty one."""
     leader = Lone(voters=(1, 2), append_bytes_max=1, inflight_messages_max=2)
