@@ -111,6 +111,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("splits", "kvstore_shard_splits", "Splits applied, counted by every replica."),
     ("merges", "kvstore_shard_merges", "Merges applied, counted by every replica."),
     ("sessions_expired", "kvstore_sessions_expired", "Mutations rejected with SESSION_EXPIRED."),
+    ("result_trims", "kvstore_result_trims", "Times that a leader dropped stored results early to save memory."),
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
     ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
     ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
@@ -326,6 +327,7 @@ class Metrics:
         self.splits = 0
         self.merges = 0
         self.sessions_expired = 0
+        self.result_trims = 0
         self.keys_expired = 0
         self.lock_waits = 0
         self.lock_refusals = 0

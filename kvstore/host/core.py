@@ -37,6 +37,7 @@ from kvstore.host.peer_set import PeerSet
 from kvstore.host.reads.read_index import ReadIndexBatcher
 from kvstore.host.reads.rounds import ReadRounds, wants_round
 from kvstore.host.reads.shared_rounds import ALL_GROUPS
+from kvstore.host.result_trim import ResultTrim
 from kvstore.host.rollback import RollbackGuard
 from kvstore.host.upkeep import Upkeep
 from kvstore.replica import read_path
@@ -106,6 +107,7 @@ class HostCore:
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
+        self._result_trim = ResultTrim(environment, self.replicas, self.mark)
         self.upkeep = Upkeep(environment, self.replicas, self.mark)
         self.commit_piggyback = CommitPiggyback()
         self.pacer = Pacer()
@@ -164,10 +166,21 @@ class HostCore:
         self._mark_all(hibernation.tick())
         self.campaign_limiter.tick()
         self.upkeep.tick(now_ms)
+        self._result_trim.tick(now_ms)
+        self._divide_inflight()
         self.gets.tick(now_ms)
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
         return changes
+
+    def _divide_inflight(self) -> None:
+        """Peers are taken to have about this node's budget and number of replicas."""
+        environment = self.environment
+        bytes_max = environment.memory.inflight_bytes_max(len(self.replicas))
+        if bytes_max != environment.inflight_bytes_max:
+            environment.inflight_bytes_max = bytes_max
+            for replica in self.replicas.values():
+                replica.raw.limit_inflight(bytes_max)
 
     def excuse_delayed(self, delays: Callable[[str], int]) -> None:
         """Keep leaders in place while their heartbeats wait behind a large message. Call before `tick`."""

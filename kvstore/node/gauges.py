@@ -38,7 +38,7 @@ def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLo
         lambda: {
             "tables": state.table_bytes,
             "records": state.cached_bytes,
-            "session_answers": sum(one.state.answer_bytes for one in replicas.values() if one.state),
+            "session_answers": sum(one.state.sessions.memory_bytes for one in replicas.values() if one.state),
             "staged": sum(one.proposals.staged_bytes for one in replicas.values()),
         },
     )

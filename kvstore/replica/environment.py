@@ -158,6 +158,7 @@ class Environment:
     apply_until: float = 0.0  # end of this iteration's time, by `clock.perf`
     large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
+    inflight_bytes_max: int = 1 << 62  # of a leader's appends to one follower; follows the number of replicas
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
     _routes: RouteTable | None = field(default=None, init=False)

@@ -132,6 +132,7 @@ class Replica:
         self.group = group
         self.replica_id = replica_id
         self.raw = raw
+        raw.limit_inflight(environment.inflight_bytes_max)
         self.log = log
         self.state = state
         self.environment = environment

@@ -76,6 +76,13 @@ class CorrectTime(msgspec.Struct, array_like=True, tag=22, frozen=True, forbid_u
         return self.corrections.last.stamp, self.stamp
 
 
+class TrimResults(msgspec.Struct, array_like=True, tag=23, frozen=True, forbid_unknown_fields=True):
+    """Frees stored results before their time, because the leader's node is short of memory. Needs RULES_0_5."""
+
+    before: int  # results issued before this stamp are evicted
+    large_before: int  # large ones issued before this one shrink
+
+
 NEVER_CORRECTED = CorrectTime(Corrections(), 0)
 
-Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore | CorrectTime
+Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore | CorrectTime | TrimResults

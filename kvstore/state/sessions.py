@@ -26,6 +26,7 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KIB
 from kvstore.operations import BatchDone, Failure, Mismatch, Result, TxnDone
 from kvstore.operations.etcd import NestedDone
+from kvstore.state.maintenance import TrimResults
 from kvstore.state.session import Answer, Session, encode_session, result_weight
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import dismantled
@@ -40,6 +41,7 @@ DRAWN_IN_FRACTION = 64
 The limit is raised to fit, and each entry then lowers it by this share of the normal limit. Evicting 200,000 results at
 once would block the node for 0.5 s.
 """
+SESSION_BYTES, ANSWER_BYTES = 640, 110  # of memory, as measured
 LARGE_BYTES = 4 * KIB
 NOT_KEPT = Failure(
     int(Code.SESSION_EXPIRED), "This write was already executed, but its result was too large to keep.", definite=False
@@ -91,6 +93,7 @@ class Sessions:
         "_filed",
         "_large",
         "_owner",
+        "_trim",
         "_unsaved",
         "_visits",
         "ages_from",
@@ -117,8 +120,26 @@ class Sessions:
         self._expired_slice = -1  # all slices below it have been dropped
         self._changed: dict[bytes, Session | None] = {}  # changed since take_changes; None = deleted
         self._visits: list[_Visit] = []  # of this entry
+        self._trim: TrimResults | None = None  # of this entry
         self._owner = object()  # token that marks the sessions this table owns
         self._unsaved = False  # after a split or a merge: the next flush has to write all of it
+
+    # -- for the leader's choice of a TrimResults; replicas may differ in these
+
+    @property
+    def memory_bytes(self) -> int:
+        return SESSION_BYTES * len(self.table) + ANSWER_BYTES * self.answers + self.answer_bytes
+
+    def oldest_end(self, sessions: int) -> int:
+        """About the stamp before which that many sessions have their oldest result."""
+        at = 0
+        for at in sorted(self._filed):
+            if (sessions := sessions - len(self._filed[at])) <= 0:
+                break
+        return (at + 1) * SLICE_MS
+
+    def has_large_before(self, stamp: int) -> bool:
+        return any(one[0] < stamp for one in self._large_results())
 
     # -- a split, a merge
 
@@ -259,6 +280,10 @@ class Sessions:
         if weight >= LARGE_BYTES:
             self._large.add(session_id)
 
+    def trim(self, step: TrimResults) -> None:
+        """Takes effect in `end_entry`."""
+        self._trim = step
+
     def _raise_low(self, session_id: bytes, session: Session, low: int) -> dict[int, Answer]:
         answers = session.answers
         # Visit the seq range or the results, whichever is shorter.
@@ -292,6 +317,7 @@ class Sessions:
             session.low = visit.low
             session.newest = visit.newest
         self._visits.clear()
+        self._trim = None
         self._recount()
 
     def _recount(self) -> None:
@@ -318,6 +344,8 @@ class Sessions:
         expired = (stamp - limits.window_ms) // SLICE_MS
         if expired > self._expired_slice and stamp - limits.window_ms >= self.ages_from:
             self._expire(expired)
+        if self._trim is not None:
+            self._trim_now(self._trim)
         if self.answers_over or self.answer_bytes_over:
             self.answers_over = _drawn_in(self.answers_over, limits.answers_max)
             self.answer_bytes_over = _drawn_in(self.answer_bytes_over, limits.answer_bytes_max)
@@ -344,23 +372,38 @@ class Sessions:
                     self._drop(session_id, session, item[1])
                 self._file(session_id, session, item[0] // SLICE_MS)
 
+    def _trim_now(self, step: TrimResults) -> None:
+        self._trim, expired = None, step.before // SLICE_MS
+        self.floor = max(self.floor, expired * SLICE_MS - 1)
+        if expired > self._expired_slice:
+            self._expire(expired)
+        for one in self._large_results():
+            if one[0] < step.large_before:
+                self._replace_large(*one)
+
     def _shrink(self) -> None:
         """Replace the oldest large results by NOT_KEPT, while they take more than half of the table."""
+        large = sorted(self._large_results(), reverse=True)
+        bytes_max, left = self.limits.answer_bytes_max, sum([one[-1] for one in large])
+        while len(large) > 1 and left > bytes_max // 2 and self.answer_bytes > _kept(bytes_max, self.answer_bytes_over):
+            left -= large[-1][-1]
+            self._replace_large(*large.pop())
+
+    def _large_results(self) -> list[tuple[int, bytes, int, int]]:
+        """(issued_at, session, seq, weight) of the results that may shrink."""
         large = [
             (answer.issued_at, session_id, seq, weight)
             for session_id in self._large
             for seq, weight in self.table[session_id].weights.items()
             if weight >= LARGE_BYTES and type((answer := self.table[session_id].answers[seq]).result) in _RETURNED_ONLY
         ]
-        large.sort(reverse=True)
-        bytes_max, left = self.limits.answer_bytes_max, sum([one[-1] for one in large])
-        while len(large) > 1 and left > bytes_max // 2 and self.answer_bytes > _kept(bytes_max, self.answer_bytes_over):
-            issued_at, session_id, seq, weight = large.pop()
-            session = self._changed[session_id] = self._own(session_id, self.table[session_id])
-            session.answers[seq], session.weights[seq] = Answer(issued_at, NOT_KEPT), 0
-            self.answer_bytes -= weight
-            left -= weight
         self._large = {one[1] for one in large}
+        return large
+
+    def _replace_large(self, issued_at: int, session_id: bytes, seq: int, weight: int) -> None:
+        session = self._changed[session_id] = self._own(session_id, self.table[session_id])
+        session.answers[seq], session.weights[seq] = Answer(issued_at, NOT_KEPT), 0
+        self.answer_bytes -= weight
 
     def _evict(self) -> None:
         """Evict the oldest results to make headroom, and raise the floor to the last one evicted."""

@@ -55,6 +55,7 @@ from kvstore.state.maintenance import (
     DeleteMore,
     Expire,
     ExpireLeases,
+    TrimResults,
 )
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reader import read, scan_page
@@ -336,6 +337,8 @@ class ShardState:
                     self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
             elif isinstance(step, DeleteMore):
                 self._delete_more()
+            elif isinstance(step, TrimResults):
+                self._sessions.trim(step)
             elif isinstance(step, CorrectTime):
                 if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
                     self._executor.corrected = step

@@ -74,3 +74,14 @@ async def test_a_refused_request_is_freed_without_a_garbage_collection():
             after = sys.getrefcount(VALUE)
             gc.enable()
         assert (refused, after) == (True, before)
+
+
+@simulated
+async def test_the_shards_of_a_node_share_what_may_be_in_flight():
+    async with World(more=60, memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        follower = world.others(leader)[0]
+        follower.disk.latency = lambda: 30.0
+        for _ in range(40):
+            await leader.put(b"k", bytes(100_000))
+        assert 200_000 < follower.host.environment.log_store.queued_bytes < 500_000

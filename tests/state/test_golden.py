@@ -42,7 +42,7 @@ from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.deletion import Caller, Deletion, Sweep
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, Expire
+from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, Expire, TrimResults
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
@@ -290,3 +290,7 @@ def test_a_large_delete() -> None:
 def test_a_correction_of_the_time() -> None:
     step = CorrectTime(Corrections((Correction(5, -2),)), 6)
     assert bytes(Maintain.of(1, [step]).operations).hex() == "91931691919205fe06"
+
+
+def test_a_trim_of_stored_results() -> None:
+    assert bytes(Maintain.of(1, [TrimResults(5, 6)]).operations).hex() == "9193170506"

@@ -61,6 +61,11 @@ RULES = (
         "they were retried for too long, or a clock is wrong", "check the clocks of the clients and nodes",
     ),
     Rule(
+        "result_trims", "result_trims", REMARK, "times that stored results were dropped early",
+        "the node is short of memory for them, so a retry after more than 30 s may be refused or applied again",
+        "raise the nodes' --memory, or send Kv-Issued-At with each Idempotency-Key",
+    ),
+    Rule(
         "overload_refusals", "overload_refusals", REMARK, "requests refused with OVERLOADED",
         "a rate limit, a keyspace's share of watches or buffers, a locked key, a full queue or a stalled disk made "
         "callers retry",

@@ -1,0 +1,81 @@
+"""Keeps the results that a node's shards store for retries within `Memory.stored_results_bytes`.
+
+Each shard's own limit is about 90 MB. The results are replicated state, so only a log entry can drop them: every
+leader trims those of its shards that hold more than an equal part, oldest results first.
+
+Invariant: a result is evicted only after KEPT_MS, so a client's own retries and a running commit still find theirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.state.maintenance import RULES_0_5, TrimResults
+from kvstore.state.shard import ShardState
+
+CHECK_MS = 500
+KEPT_MS = 30_000
+LARGE_KEPT_MS = 2_000  # long enough for a failover; a later retry still learns that it was executed
+TRIMMED_FRACTION = 16  # of a shard's sessions in one step
+STEPS_MAX = 16  # per check
+
+
+class ResultTrim:
+    """One per node. `replicas` is the host's table, and `mark` schedules a replica for the next iteration."""
+
+    def __init__(
+        self, environment: Environment, replicas: Mapping[int, Replica], mark: Callable[[Replica], None]
+    ) -> None:
+        self._environment = environment
+        self._replicas = replicas
+        self._mark = mark
+        self._check_at_ms = 0
+        self._fitted_at: int | None = None  # the number of operations applied when the results last fitted
+
+    def tick(self, now_ms: int) -> None:
+        environment = self._environment
+        if now_ms < self._check_at_ms or environment.metrics.applies == self._fitted_at:
+            return
+        self._check_at_ms = now_ms + CHECK_MS
+        held = [(one.state.sessions.memory_bytes, one, one.state) for one in self._replicas.values() if one.state]
+        part = _equal_part([size for size, _, _ in held], environment.memory.stored_results_bytes)
+        if part is None:
+            self._fitted_at = environment.metrics.applies
+            return
+        steps = 0
+        for size, replica, state in sorted(held, key=lambda one: -one[0]):
+            if size and steps < STEPS_MAX and (step := _step(replica, state, too_large=size > part)) is not None:
+                replica.maintainer.stage(state, step)
+                self._mark(replica)
+                steps += 1
+                environment.metrics.result_trims += size > part
+
+
+def _equal_part(sizes: Collection[int], total: int) -> int | None:
+    """The size to which the largest must shrink for all to fit, or None if they do."""
+    for smaller, size in enumerate(sorted(sizes)):
+        if size > (part := total // (len(sizes) - smaller)):
+            return part
+        total -= size
+    return None
+
+
+def _step(replica: Replica, state: ShardState, *, too_large: bool) -> TrimResults | None:
+    """An idle shard keeps even its expired results until the next entry, so those go whatever its size."""
+    if replica.leads is None or replica.holds_requests or state.rules < RULES_0_5:
+        return None
+    if replica.maintainer.pending(TrimResults):
+        return None
+    sessions, now = state.sessions, replica.stamp_now()
+    oldest = sessions.oldest_end(1)
+    if not too_large:
+        return TrimResults(0, 0) if oldest <= min(sessions.horizon(now), now - sessions.limits.window_ms) else None
+    if sessions.has_large_before(now - LARGE_KEPT_MS):
+        return TrimResults(0, now - LARGE_KEPT_MS)
+    if oldest > now - KEPT_MS:
+        return None
+    step_ms = sessions.limits.window_ms // 100  # at least, since one session may hold most of the results
+    some = max(sessions.oldest_end(len(sessions.table) // TRIMMED_FRACTION), oldest + step_ms)
+    return TrimResults(min(some, now - KEPT_MS), 0)

@@ -1,0 +1,81 @@
+"""The results that shards store for retries stay within their part of the node's memory."""
+
+import asyncio
+import os
+
+import pytest
+
+from kvstore.base.errors import Code
+from kvstore.base.limits import SESSION_WINDOW_MS
+from kvstore.host.result_trim import KEPT_MS, _equal_part
+from kvstore.operations import Batch, Get, Incr, Put
+from kvstore.state.sessions import NOT_KEPT
+from kvstore.wire.stream import Results
+from tests.host.test_upkeep import learn
+from tests.replica.world import FIRST_MORE, SHARD, World, simulated
+
+PART_BYTES = 100_000
+
+
+async def leader_of_small_nodes(world):
+    for node in world.nodes.values():
+        learn(node)
+        node.host.environment.memory.stored_results_bytes = PART_BYTES
+    return await world.leader()
+
+
+def sessions_of(world, shard=SHARD):
+    return [node.host.core.replicas[shard].state.sessions for node in world.nodes.values()]
+
+
+@pytest.mark.parametrize(("sizes", "part"), [([], None), ([4, 6], None), ([1, 50], 9), ([2, 9, 9], 4), ([9, 9], 5)])
+def test_small_shards_leave_their_room_to_large_ones(sizes, part):
+    assert _equal_part(sizes, 10) == part
+
+
+@simulated
+async def test_the_oldest_results_go_first_and_recent_ones_stay():
+    async with World() as world:
+        leader, ids = await leader_of_small_nodes(world), [os.urandom(16) for _ in range(300)]
+        first_ms = leader.router.stamp_ms()
+        for one in ids:
+            await leader.mutate(Incr(1, b"count", 1), session=one)
+            await asyncio.sleep(0.05)
+        assert len(leader.replica.state.sessions.table) == 300
+        await asyncio.sleep(KEPT_MS / 1_000 + 10)
+        first, *others = sessions_of(world)
+        assert 0 < first.memory_bytes <= PART_BYTES
+        assert list(first.table) == ids[-len(first.table) :]
+        assert all((one.table.keys(), one.floor) == (first.table.keys(), first.floor) for one in others)
+        assert first.floor > first_ms
+        assert leader.host.environment.metrics.result_trims
+        assert (await leader.mutate(Incr(1, b"count", 1), session=ids[-1])).results[0].value == b"300"
+
+
+@simulated
+async def test_a_large_result_shrinks_soon_and_evicts_nothing():
+    async with World() as world:
+        leader, session = await leader_of_small_nodes(world), os.urandom(16)
+        await leader.put(b"large", b"v" * 2 * PART_BYTES)
+        batch = Batch(1, [Put(0, b"k", b""), Get(0, b"large")])
+        await leader.mutate(batch, session=session)
+        await asyncio.sleep(5)
+        assert [(one.memory_bytes < PART_BYTES, one.floor) for one in sessions_of(world)] == [(True, 0)] * 3
+        assert (await leader.mutate(batch, session=session)).results == [NOT_KEPT]
+        assert (NOT_KEPT.code, NOT_KEPT.definite) == (Code.SESSION_EXPIRED, False)
+
+
+@simulated
+async def test_an_idle_shard_gives_up_its_expired_results():
+    async with World(more=1) as world:
+        leader = await leader_of_small_nodes(world)
+        await world.until(lambda: any(one.host.leads(FIRST_MORE) for one in world.nodes.values()))
+        other = next(one for one in world.nodes.values() if one.host.leads(FIRST_MORE))
+        answer = await other.mutate(Put(1, b"k", b""), session=os.urandom(16), shard=FIRST_MORE)
+        assert type(answer) is Results, answer
+        await asyncio.sleep(SESSION_WINDOW_MS / 1_000 + 1)
+        assert all(one.table for one in sessions_of(world, FIRST_MORE))
+        leader = await world.leader()
+        await asyncio.gather(*[leader.mutate(Put(1, b"k", b""), session=os.urandom(16)) for _ in range(200)])
+        await asyncio.sleep(2)
+        assert not any(one.table for one in sessions_of(world, FIRST_MORE))
