@@ -45,6 +45,7 @@ _COUNTERS: Mapping[str, tuple[int, Callable[[Metrics], int]]] = {
     "slow_requests": (300, lambda metrics: metrics.slow_requests),
     "proposals_dropped": (300, lambda metrics: metrics.proposals_dropped),
     "overload_refusals": (300, _overload_refusals),
+    "audit_diverted": (300, lambda metrics: metrics.audit_diverted),
     "result_trims": (300, lambda metrics: metrics.result_trims),
     "sessions_expired": (300, lambda metrics: metrics.sessions_expired),
     "connections_refused": (300, lambda metrics: metrics.connections_refused),

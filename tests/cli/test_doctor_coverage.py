@@ -135,6 +135,7 @@ def test_every_alert_has_a_check(alert):
     ("counter", "count", "expected"),
     [
         ("connections_refused", 1, [("connections_refused", WARNING)]),
+        ("audit_diverted", 1, [("audit_diverted", WARNING)]),
         ("result_trims", 1, [("result_trims", REMARK)]),
         ("sessions_expired", 1, [("sessions_expired", WARNING)]),
         ("tls_handshakes_failed", 1, [("handshakes_failed", REMARK)]),

@@ -75,9 +75,7 @@ class RequestScanner:
         self._seen = _Callbacks()
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self._seen)
         self.begun = 0  # requests whose first byte has been seen
-        self.large_heads = (
-            self._seen.large_heads
-        )  # bytes so far, by request number; the caller removes them
+        self.large_heads = self._seen.large_heads  # bytes so far, by request number; the caller removes them
 
     @property
     def complete(self) -> int:

@@ -61,6 +61,10 @@ RULES = (
         "they were retried for too long, or a clock is wrong", "check the clocks of the clients and nodes",
     ),
     Rule(
+        "audit_diverted", "audit_diverted", WARNING, "audit lines written to the node's log instead of --audit-log",
+        "the audit log has gaps", "check that its file or FIFO has space and a reader",
+    ),
+    Rule(
         "result_trims", "result_trims", REMARK, "times that stored results were dropped early",
         "the node is short of memory for them, so a retry after more than 30 s may be refused or applied again",
         "raise the nodes' --memory, or send Kv-Issued-At with each Idempotency-Key",
