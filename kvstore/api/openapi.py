@@ -111,8 +111,8 @@ def _query_parameters(limits: Limits) -> Json:
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "timeOffset": _query(
             "offset_ms",
-            {**_POSITIVE, "maximum": DURATION_SECONDS_MAX * 1_000},
-            "Raise the offset to this, after a restore of corrected data.",
+            {"type": "integer", "minimum": -DURATION_SECONDS_MAX * 1_000, "maximum": DURATION_SECONDS_MAX * 1_000},
+            "Set the offset to this, after a restore of corrected data.",
         ),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(

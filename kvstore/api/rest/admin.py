@@ -119,7 +119,7 @@ class AdminEndpoint:
         if not shards and ("keyspace" in query or not routing.filtered):  # every keyspace has a shard
             raise Unavailable("this node has not learned the routes yet")
         nodes = [{"name": name, "address": address} for name, address in routing.nodes]
-        archives = self._admin.archives
+        archives, offset_ms = self._admin.archives, self._service.time_corrections.last.offset_ms
         return document(
             request,
             {
@@ -129,6 +129,7 @@ class AdminEndpoint:
                 "cluster_id": self._cluster_id,
                 "cluster_version": archives.cluster_version(),
                 "time_ms": archives.time_ms(),
+                **({"time_offset_ms": offset_ms} if offset_ms else {}),
             },
         )
 
@@ -158,9 +159,10 @@ class AdminEndpoint:
 
     async def correct_time(self, request: web.Request) -> web.Response:
         query = query_of(request, frozenset({"offset_ms"}))
-        offset_ms = integer_in(query, "offset_ms", 0, low=1, high=DURATION_SECONDS_MAX * 1_000)
+        limit_ms = DURATION_SECONDS_MAX * 1_000
+        offset_ms = integer_in(query, "offset_ms", 0, low=-limit_ms, high=limit_ms)
         await self._bodies.require_empty(request)
-        return document(request, await self._admin.store_time.correct(offset_ms or None))
+        return document(request, await self._admin.store_time.correct(offset_ms if "offset_ms" in query else None))
 
     async def limits(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)

@@ -371,7 +371,8 @@ def _cluster_schemas(limits: Limits) -> Json:
                 "time_ms": _COUNT,
                 "shards": {"type": "array", "items": route},
                 "nodes": {"type": "array", "items": _object({"name": _TEXT, "address": _TEXT})},
-            }
+            },
+            {"time_offset_ms": {"type": "integer"}},
         ),
         "Members": {"type": "array", "items": _member_schema()},
         "Shards": {"type": "array", "items": _shard_schema()},
