@@ -595,6 +595,8 @@ class Dispatcher:
         """Apply a routes response, and return whether it was usable."""
         if answer.corrections and answer.corrections[-1] > self.time_corrections.last:
             self.time_corrections = Corrections(answer.corrections)
+            for link in self.nodes:  # an estimate that wrong clocks have left too high would end timers early
+                link.reread_clock()
         if not answer.whole:
             self._merge_routes(answer)
             return True

@@ -289,6 +289,11 @@ class Link:
         """Estimate the node's clock, for shards that have not reported a timestamp yet."""
         return self._stamp + max(0, int((now - self._stamp_at) * 1000))
 
+    def reread_clock(self) -> None:
+        self.clock.outdate()
+        if self.is_open:
+            self._post(encode(Ping(self._next_id())))
+
     def agrees_with(self, stamp: int, now: float) -> bool:
         """Whether the node's clock can stand in for that of a shard which has just reported `stamp`."""
         if abs(self.stamp_ms(now) - stamp) <= CLOCKS_APART_MS_MAX:

@@ -20,6 +20,11 @@ class NodeClock:
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._sampled_at = 0.0
 
+    def outdate(self) -> None:
+        """Let the next sample replace the estimate, even if it is lower."""
+        self._samples.clear()
+        self._sampled_at = float("-inf")
+
     def observe(self, stamp_ms: int, now: float) -> None:
         offset = stamp_ms / 1000 - now
         if self.offset is None or offset > self.offset or now - self._sampled_at >= SAMPLE_SECONDS:
