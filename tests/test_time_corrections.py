@@ -23,6 +23,15 @@ TWICE = Corrections((*AHEAD.made, Correction(3_000, 900)))  # and at 2,100
 )
 def test_the_real_time_of_a_stamp(corrections, times):
     assert {stamp: corrections.real(stamp) for stamp in times} == times
+    assert {stamp: corrections.stamped_at(stamp) for stamp in times} == times
+
+
+def test_stamps_and_the_clients_time_have_the_same_real_time_while_a_lead_shrinks():
+    corrections = Corrections((one := Correction(1_900, 800, 100),))  # made at 1,000
+    assert [one.stamp_at(time_ms) for time_ms in (1_000, 1_200, 1_400, 1_500)] == [1_900, 2_050, 2_200, 2_300]
+    for time_ms in range(1_000, 1_500):
+        assert corrections.real(time_ms + 800) == time_ms
+        assert corrections.stamped_at(one.stamp_at(time_ms)) - time_ms in (0, 1)
 
 
 @pytest.mark.parametrize(
@@ -48,13 +57,15 @@ def test_times_whose_state_is_unknown(corrections, time_ms, next_stamp, is_unkno
 def test_a_correction_keeps_the_order_of_stamps_and_renews_no_accepted_request(seed):
     rng, old, hour_ms = random.Random(seed), UNCORRECTED, 3_600_000
     for _ in range(4):
-        last = Correction(old.last.stamp + rng.randint(1, 20 * hour_ms), rng.randint(-9 * hour_ms, 9 * hour_ms))
+        stamp, offset_ms = old.last.stamp + rng.randint(1, 20 * hour_ms), rng.randint(-9 * hour_ms, 9 * hour_ms)
+        last = Correction(stamp, offset_ms, rng.randint(0, hour_ms))
         new = Corrections((*old.made, last))
         times = sorted(rng.randint(0, 100 * hour_ms) for _ in range(200))
-        assert [new.real(one) for one in times] == sorted(new.real(one) for one in times)
+        for convert in (new.real, new.stamped_at):
+            assert list(map(convert, times)) == sorted(map(convert, times))
         for one in times:
             if old.issued_at(one) <= last.stamp + STAMP_AHEAD_MS_MAX:
                 assert new.issued_at(one) <= old.issued_at(one)
-        later = last.stamp + 9 * hour_ms + SESSION_WINDOW_MS + 1
+        later = last.stamp + 12 * hour_ms + SESSION_WINDOW_MS + 1
         assert new.issued_at(later) == later + last.offset_ms
         old = new

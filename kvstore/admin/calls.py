@@ -317,13 +317,14 @@ class TimeReport(Struct):
     clocks_ms: list[int]  # the node's own, and its views of the majority's
     corrected: int  # the stamp of the last correction that it knows
     clients_offset_ms: int  # the time that it gives to clients, minus the clock
-    shards: list[tuple[int, int, int]]  # that it leads: id, next stamp minus clock, stamp of the last correction
+    furthest_offset_ms: int  # the highest stamp that one of its leaders cannot stay below, minus the clock
+    shards: list[tuple[int, int, int]]  # that it leads: id, error of the next stamp, stamp of the last correction
 
 
 @operation(2.0, effect=False)
 def time_report() -> TimeReport: ...
 @operation(META_SECONDS_MAX)
-def correct_time(*, after: int, stamp: int, offset_ms: int) -> None: ...
+def correct_time(*, after: int, stamp: int, offset_ms: int, lead_ms: int) -> None: ...
 
 
 # -- policy ----------------------------------------------------------------------------------------------------------

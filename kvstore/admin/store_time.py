@@ -1,7 +1,8 @@
 """Shows and corrects the store's time after most clocks were wrong (base/time_corrections.py).
 
-A correction takes the offset of the shard that is furthest ahead, because no shard can go back. It reaches the nodes
-with the policy, and each shard through its log (state/maintenance.py).
+A correction takes its offset from the earliest time that a node gives to clients, and its stamp from the shard that is
+furthest ahead. It reaches the nodes with the policy, and each shard through its log (state/maintenance.py).
+The meta group is not measured: nothing reads its stamps, and recording a correction may take it ahead of all shards.
 
 Invariant: a correction is made only if all live members' clocks agree, and every shard has been measured.
 Invariant: success means that every shard and live member has the correction, and that all shards were measured again.
@@ -28,6 +29,7 @@ from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.policy import Policy
+from kvstore.replica.cluster_time import LAG_MS_MAX
 from kvstore.router.router import ShardRouter
 from kvstore.state.stamp import JUMP_MS
 
@@ -41,16 +43,17 @@ logger = logging.getLogger(__name__)
 @dataclass(slots=True)
 class _Survey:
     corrections: Corrections
-    offsets_ms: dict[int, int] = field(default_factory=dict)  # by shard: its next stamp minus the clock
+    errors_ms: dict[int, int] = field(default_factory=dict)  # by shard: its next stamp minus the right one
+    reports: list[calls.TimeReport] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
 
     @property
     def ahead_ms(self) -> int:
-        return max([0, *(one - self.corrections.last.offset_ms for one in self.offsets_ms.values())])
+        return max([0, *self.errors_ms.values()])
 
     @property
     def behind_ms(self) -> int:
-        return max([0, *(self.corrections.last.offset_ms - one for one in self.offsets_ms.values())])
+        return -min([0, *self.errors_ms.values()])
 
     @property
     def is_right(self) -> bool:
@@ -93,24 +96,28 @@ class StoreTimeAdmin:
         self._require_version()
         return self._describe(await self._survey())
 
-    async def correct(self, offset_ms_min: int | None = None) -> dict[str, Any]:
+    async def correct(self, offset_ms: int | None = None) -> dict[str, Any]:
         """Does nothing if the time is right, so it can be repeated. Raises KVError.
 
-        `offset_ms_min`: that of the cluster whose data was restored here, since times are stored in that data.
+        `offset_ms`: that of the cluster whose data was restored here, since times are stored in that data.
         """
         self._require_version()
         await self._policy.refresh(calls.META_SECONDS_MAX)
         survey = await self._settled()
         if survey.obstacles:
             raise Unavailable(f"the store's time was not corrected: {'; '.join(survey.obstacles)}")
-        last, offset_ms = survey.corrections.last, max(survey.offsets_ms.values())
-        if offset_ms_min is not None and offset_ms_min > last.offset_ms:
-            offset_ms = max(offset_ms, offset_ms_min)
-        elif survey.is_right:
+        last, furthest_ms = survey.corrections.last, max(one.furthest_offset_ms for one in survey.reports)
+        if survey.is_right and (offset_ms is None or abs(offset_ms - last.offset_ms) <= RIGHT_MS):
             return self._describe(survey) | {"corrected": False}
-        after = last.stamp
-        stamp = max(self._time.clock.wall_ms() + offset_ms, after + 1)
-        await self._node.at_leader(META_SHARD, calls.correct_time(after=after, stamp=stamp, offset_ms=offset_ms))
+        wall_ms = self._time.clock.wall_ms()
+        if offset_ms is None:
+            # A node without a replica of the furthest shard may lag by hours. Its time would make all timers that late.
+            lowest_ms = furthest_ms - last.lead_at(wall_ms) - LAG_MS_MAX
+            offset_ms = max(lowest_ms, min(one.clients_offset_ms for one in survey.reports))
+        stamp = max(wall_ms + max(offset_ms, furthest_ms), last.stamp + 1)
+        lead_ms = stamp - wall_ms - offset_ms
+        call = calls.correct_time(after=last.stamp, stamp=stamp, offset_ms=offset_ms, lead_ms=lead_ms)
+        await self._node.at_leader(META_SHARD, call)
         survey = await self._settled(stamp)
         if not survey.is_right:
             why = "; ".join(survey.obstacles) or "the shards' times still differ from the clocks"
@@ -151,13 +158,14 @@ class StoreTimeAdmin:
                 survey.obstacles.append(f"the clock of {name} disagrees with another node's")
             if report.corrected != corrected:
                 survey.obstacles.append(f"{name} and another node know different corrections")
-            if report.clients_offset_ms < survey.corrections.last.offset_ms - RIGHT_MS:
-                lagging.append(f"{name} still gives its clients an earlier time")
-            survey.offsets_ms |= {shard: offset_ms for shard, offset_ms, stamp in report.shards if stamp >= corrected}
+            if abs(report.clients_offset_ms - survey.corrections.last.offset_ms) > RIGHT_MS:
+                lagging.append(f"{name} still gives its clients another time")
+            survey.errors_ms |= {shard: error_ms for shard, error_ms, stamp in report.shards if stamp >= corrected}
+            survey.reports.append(report)
 
         await asyncio.gather(ask(environment.config.name, None), *(ask(one.name, one.address) for one in others))
         routing = self._router.routing()
-        if missing := sorted({META_SHARD, *(route.id for route in routing.routes)} - survey.offsets_ms.keys()):
+        if missing := sorted({route.id for route in routing.routes} - {META_SHARD} - survey.errors_ms.keys()):
             survey.obstacles.append(f"no up-to-date leader answers for {len(missing)} shards, such as {missing[0]}")
         if not (routing.routes and routing.all_known):
             survey.obstacles.append(f"{environment.config.name} does not know all shards yet")
@@ -181,19 +189,23 @@ class StoreTimeAdmin:
     # -- peer API handlers -------------------------------------------------------------------------------------------
 
     async def _report_here(self) -> calls.TimeReport:
-        time = self._time
+        time, last = self._time, self._time.corrections.last
+        led = [one for one in self._host.core.replicas.values() if one.leads is not None and one.group != META_SHARD]
         shards = [
-            (one.group, one.stamp_now() - time.clock.wall_ms(), one.state.corrected.corrections.last.stamp)
-            for one in self._host.core.replicas.values()
-            if one.leads is not None and one.state is not None
+            (one.group, one.stamp_now() - last.stamp_at(time.clock.wall_ms()), state.corrected.corrections.last.stamp)
+            for one in led
+            if (state := one.state) is not None
         ]
         clocks_ms = [self._environment.clock.wall_ms(), time.clock.wall_ms(), time.for_first_stamp()]
-        clients_offset_ms = self._router.stamp_ms() - time.clock.wall_ms()
-        return calls.TimeReport(clocks_ms, time.corrections.last.stamp, clients_offset_ms, shards)
+        wall_ms, boot_ms = time.clock.wall_ms(), time.clock.boot_ms()
+        furthest = max([one.stamps.earliest(boot_ms) for one in led], default=0)
+        return calls.TimeReport(
+            clocks_ms, last.stamp, self._router.clients_time_ms() - wall_ms, furthest - wall_ms, shards
+        )
 
-    async def _correct_here(self, *, after: int, stamp: int, offset_ms: int) -> None:
+    async def _correct_here(self, *, after: int, stamp: int, offset_ms: int, lead_ms: int) -> None:
         self._require_version()
-        new = Correction(stamp, offset_ms)
+        new = Correction(stamp, offset_ms, lead_ms)
 
         def edit(policy: Policy) -> Policy:
             old = policy.corrections

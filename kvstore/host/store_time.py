@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvstore.base.ids import META_SHARD
 from kvstore.host.core import HostCore
 
 
@@ -17,7 +18,7 @@ class TimeOffsets(NamedTuple):
 def time_offsets(core: HostCore) -> TimeOffsets:
     """Of the shards that this node leads. It takes the next timestamp, because an idle shard's last one is just old."""
     time = core.environment.cluster_time
-    clock, offset_ms = time.clock, time.corrections.last.offset_ms
-    led = [one for one in core.replicas.values() if one.is_leader and one.state is not None]
-    offsets = [0, *(one.stamp_now() - offset_ms - clock.wall_ms() for one in led)]
+    clock, last = time.clock, time.corrections.last
+    led = [one for one in core.replicas.values() if one.is_leader and one.state is not None and one.group != META_SHARD]
+    offsets = [0, *(one.stamp_now() - last.stamp_at(clock.wall_ms()) for one in led)]
     return TimeOffsets(max(offsets), -min(offsets))

@@ -22,10 +22,11 @@ from typing import NamedTuple
 
 from kvstore.base.clock import Clock
 from kvstore.base.limits import SESSION_WINDOW_MS
-from kvstore.base.time_corrections import UNCORRECTED
+from kvstore.base.time_corrections import UNCORRECTED, Correction
 from kvstore.state.stamp import JUMP_MS
 
 CLOCKS_MAX = 64
+LAG_MS_MAX = SESSION_WINDOW_MS // 2  # of the clients' time behind a shard's, so that half of the retry window is left
 
 
 class _PeerClock(NamedTuple):
@@ -97,11 +98,16 @@ class ClusterTime:
         median, local = self.wall_ms(), self._clock.wall_ms()
         return local if 0 < local - median <= JUMP_MS else median
 
-    def for_clients(self, next_stamps: Iterable[int], newest_applied: int) -> int:
+    def for_shard(self, adopted: Correction, wall_ms: int) -> int:
+        """The stamp that a shard aims for. It skips to a newer correction only through its log, which keeps the skip
+        from expiring anything. But it stops there at once: an idle shard would otherwise pass it with one entry."""
+        stamp, newest = adopted.stamp_at(wall_ms), self.corrections.last
+        return min(stamp, newest.stamp_at(wall_ms)) if newest.stamp > adopted.stamp else stamp
+
+    def for_clients(self, last: Correction, next_stamps: Iterable[int], furthest: int) -> int:
         """The `issued_at` for a first write to any shard, given the stamps of the local replicas. It errs on the early
-        side, where shards tolerate minutes, but leaves half of the retry window in the shard that is furthest ahead."""
-        now = self.wall_ms() + self.corrections.last.offset_ms
-        return max(min([now, *next_stamps]), newest_applied - SESSION_WINDOW_MS // 2)
+        side, where shards tolerate minutes. `furthest`: the highest stamp that one of them cannot stay below."""
+        return max(min([last.stamp_at(self.wall_ms()), *next_stamps]), furthest - LAG_MS_MAX)
 
     def for_writes(self, wall_ms: int, issued_at: int) -> int:
         """The time by which a leader whose clock shows `wall_ms` stamps writes issued up to `issued_at`. A client

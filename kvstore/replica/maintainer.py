@@ -93,7 +93,7 @@ class Maintainer:
         last = time.corrections.last  # only a cluster that allows Feature.TIME_CORRECTION has any
         if last.stamp <= state.corrected.corrections.last.stamp or self.pending(CorrectTime):
             return False
-        self.stage(state, CorrectTime(time.corrections, max(last.stamp, time.for_first_stamp() + last.offset_ms)))
+        self.stage(state, CorrectTime(time.corrections, max(last.stamp, last.stamp_at(time.for_first_stamp()))))
         return True
 
     def _configure(self, state: ShardState, term: int) -> bool:

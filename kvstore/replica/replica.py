@@ -445,14 +445,12 @@ class Replica:
         environment, stamps = self.environment, self.stamps
         time, boot_ms = environment.cluster_time, environment.clock.boot_ms()
         wall_ms = time.corrected(environment.clock.wall_ms(), boot_ms) if stamps.is_bounded else time.for_first_stamp()
-        return stamps.peek(wall_ms + self._time_offset_ms(), boot_ms)
+        return stamps.peek(wall_ms + self._time_offset_ms(wall_ms), boot_ms)
 
-    def _time_offset_ms(self) -> int:
-        """A shard takes a new offset only from its log, since that keeps the skip from expiring anything."""
-        corrections, state = self.environment.cluster_time.corrections, self.state
-        if state is not None and state.stamp:
-            corrections = state.corrected.corrections
-        return corrections.made[-1].offset_ms if corrections.made else 0
+    def _time_offset_ms(self, wall_ms: int) -> int:
+        time, state = self.environment.cluster_time, self.state
+        adopted = state.corrected.corrections if state is not None and state.stamp else time.corrections
+        return time.for_shard(adopted.last, wall_ms) - wall_ms
 
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
@@ -492,7 +490,7 @@ class Replica:
         # Use the cluster's median clock until a recent timestamp bounds the error of the local one.
         time = environment.cluster_time
         wall_ms = time.corrected(now.wall_ms, now.boot_ms) if stamps.is_bounded else time.for_first_stamp()
-        offset_ms = self._time_offset_ms()
+        offset_ms = self._time_offset_ms(wall_ms)
         if issued_at - offset_ms > wall_ms:
             wall_ms = time.for_writes(wall_ms, issued_at - offset_ms)
         metrics, jumps, shed = environment.metrics, stamps.jumps, proposals.shed

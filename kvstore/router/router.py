@@ -30,7 +30,7 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
-from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
@@ -79,8 +79,8 @@ class ShardRouter:
         forwarder.leader_of = self._leader_address
         self._relay = Relay(shard_map, forwarder, self._limits, environment.memory.requests)
         self._followers = FollowerReads(environment, forwarder, self.ask_here)
-        self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
-        self.node_frames = NodeFrames(host, self.stamp_ms)
+        self._stamps_ms, self._stamped_at_ms = (0, 0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
+        self.node_frames = NodeFrames(host, self.clients_time_ms)
         self.keyspaces = shard_map.keyspaces
         self._directory: KeyspaceDirectory | None = None
 
@@ -410,19 +410,25 @@ class ShardRouter:
         return self.environment.cluster_time.corrections
 
     def stamp_ms(self) -> int:
-        """The time that a client derives `issued_at` from until a shard has responded to it."""
+        """The `issued_at` for a write to a shard whose own time is unknown."""
         return self._stamps()[0]
 
-    def _stamps(self) -> tuple[int, int]:
-        """(the stamp for clients, that of the local shard furthest ahead). Cached: a thousand shards take 1 ms."""
-        environment = self.environment
-        now_ms = environment.clock.boot_ms()
+    def clients_time_ms(self) -> int:
+        """What clients use for that, and for timers. It lacks the lead of a correction, so that it does not skip."""
+        return self._stamps()[2]
+
+    def _stamps(self) -> tuple[int, int, int]:
+        """The second is that of the local shard furthest ahead. Cached: a thousand shards take a few ms."""
+        time, now_ms = self.environment.cluster_time, self.environment.clock.boot_ms()
         if not 0 <= now_ms - self._stamped_at_ms < STAMP_AGE_MS:
-            replicas = self._host.core.replicas.values()
-            stamps = [one.stamp_now() for one in replicas if one.state is not None]
-            applied = max([one.state.stamp for one in replicas if one.state is not None], default=0)
-            furthest = max(stamps, default=0) or environment.clock.wall_ms() + self.time_corrections.last.offset_ms
-            self._stamps_ms = (environment.cluster_time.for_clients(stamps, applied), furthest)
+            replicas = [one for one in self._host.core.replicas.values() if one.group != META_SHARD]  # has no clients
+            adopted = [(one, one.state.corrected.corrections.last) for one in replicas if one.state is not None]
+            last = max([time.corrections.last, *(its for _, its in adopted)])  # a log may bring it before the policy
+            current = [one for one, its in adopted if its == last]  # the others are about to skip
+            stamps = [one.stamp_now() for one in current]
+            stamp = time.for_clients(last, stamps, max([one.stamps.earliest(now_ms) for one in current], default=0))
+            furthest = max(stamps, default=0) or last.stamp_at(self.environment.clock.wall_ms())
+            self._stamps_ms = (stamp, furthest, stamp - last.lead_at(time.wall_ms()))
             self._stamped_at_ms = now_ms
         return self._stamps_ms
 

@@ -216,7 +216,7 @@ class DataService(Protocol):
         """End all watches and waits for route changes, because the node is stopping."""
 
     def stamp_ms(self) -> int:
-        """What a client should count `issued_at` from."""
+        """What a client should count `issued_at` and its timers from."""
 
     @property
     def time_corrections(self) -> Corrections: ...
@@ -226,7 +226,7 @@ class StoreTime(Protocol):
     """Implemented by `admin.store_time`."""
 
     async def show(self) -> dict[str, Any]: ...
-    async def correct(self, offset_ms_min: int | None = None) -> dict[str, Any]: ...
+    async def correct(self, offset_ms: int | None = None) -> dict[str, Any]: ...
 
 
 class Placement(Protocol):

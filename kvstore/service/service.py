@@ -475,7 +475,7 @@ class Service:
             self._hub.stop()
 
     def stamp_ms(self) -> int:
-        return self._router.stamp_ms()
+        return self._router.clients_time_ms()
 
     @property
     def time_corrections(self) -> Corrections:

@@ -101,6 +101,10 @@ class StampClock:
         """The value `next` would return now. A client without a timestamp can base issued_at on it."""
         return self._halves(wall_ms, boot_ms) // 2
 
+    def earliest(self, boot_ms: int) -> int:
+        """The lowest value that `next` could return now, whatever the wall clock says."""
+        return self.peek(0, boot_ms)
+
     def _halves(self, wall_ms: int, boot_ms: int) -> int:
         """The wall clock clamped to the current bounds, in half milliseconds."""
         made = self._given[-1] if self._given else self._trusted

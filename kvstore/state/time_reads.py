@@ -51,7 +51,7 @@ class TimeReader(HistoryReader):
         self._shard = shard
         self._since = history.since
         self._corrections = shard.corrected.corrections
-        self._real = self._corrections.real
+        self._real = self._corrections.stamped_at
 
     def read(self, read: PastRead, now_ms: int) -> TimeResolved | RangeChanges | PageAt | Failure | None:
         if not self._since or self._shard.settings is None:

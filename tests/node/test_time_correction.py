@@ -14,6 +14,8 @@ from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.base.limits import SESSION_WINDOW_MS
 from kvstore.base.times import from_ms
 from kvstore.base.versions import ClusterVersion
+from kvstore.client import Put
+from kvstore.replica.cluster_time import LAG_MS_MAX
 from kvstore.workflows import Worker, Workflows, now, sleep, workflow
 from tests.node.test_sick_nodes import HOUR_MS, simulated_nodes
 from tests.node.test_store_time import about, reported, restart, set_clocks
@@ -109,8 +111,8 @@ async def test_corrections_outlast_restarts_splits_and_merges(nodes, step_ms):
         set_clocks(nodes, count * step_ms)  # to the right time
         await asyncio.sleep(3)
         offsets = [one["offset_ms"] for one in (await correct(nodes))["corrections"]]
-        # A shard without an entry since the restart follows clocks that step forward, so the others skip to it.
-        assert offsets == pytest.approx([-step_ms, max(-step_ms, -2 * step_ms)][:count], abs=60_000)
+        each_ms = -step_ms - (LAG_MS_MAX if step_ms < 0 else 0)  # the clients' time has stepped back with the clocks
+        assert offsets == pytest.approx([each_ms, 2 * each_ms][:count], abs=60_000)
         await assert_reads_by_real_time(nodes)
         await restart(nodes)
         await assert_reads_by_real_time(nodes)
@@ -163,20 +165,40 @@ async def test_a_request_that_a_wrong_clock_has_dated_is_never_applied_again(nod
         headers = {"Idempotency-Key": key, "Kv-Issued-At": str(issued_at)}
         return await rest(nodes, "POST", f"/v1/incr/default/{key}", headers=headers)
 
-    set_clocks(nodes, 60_000)
+    set_clocks(nodes, LAG_MS_MAX + 60_000)
     await restart(nodes)
     first = await increment("a", issued_at := real_ms(nodes))
     set_clocks(nodes, 0)
     await asyncio.sleep(3)
     await correct(nodes)
     assert (first[0], await increment("a", issued_at)) == (200, first)
-    set_clocks(nodes, SESSION_WINDOW_MS + 10_000)  # with the offset added, its date would still be in the window
+    set_clocks(nodes, SESSION_WINDOW_MS * 3 // 2)  # with the offset added, its date would still be in the window
     await restart(nodes)
     await nodes.put("n1")
     assert (await increment("a", issued_at))[0] == 410
     set_clocks(nodes, 3 * SESSION_WINDOW_MS)
     await restart(nodes)
     assert (await increment("b", real_ms(nodes) - SESSION_WINDOW_MS + 10_000))[0] == 200
+
+
+@pytest.mark.slow
+@simulated_nodes()
+async def test_clients_can_write_while_their_time_is_hours_behind_the_stamps(nodes):
+    await nodes.on("n1", lambda node: node.admin.split(DEFAULT_SHARD, b"m"))
+    async with client(nodes) as kv:
+        await kv.put("a", "v")
+        assert (await rest(nodes, "POST", f"/v1/time/correct?offset_ms={-8 * HOUR_MS}"))[1]["corrected"]
+        await kv.get("a")
+        await asyncio.sleep(15)
+        assert kv.time() * 1_000 - real_ms(nodes) == pytest.approx(-8 * HOUR_MS, abs=1_000)
+    set_clocks(nodes, 2 * SESSION_WINDOW_MS)
+    await restart(nodes)
+    for count in (1, 2):
+        async with client(nodes) as kv:
+            await kv.txn([], [Put(0, b"a", b"%d" % count), Put(0, b"z", b"%d" % count)])
+        async with client(nodes) as kv, kv.snapshot() as snapshot:
+            assert (await kv.incr("n"), await snapshot.get("z")) == (count, b"%d" % count)
+    await assert_reads_by_real_time(nodes)
 
 
 @workflow
@@ -204,10 +226,10 @@ async def test_workflows_keep_real_time(nodes):
         await asyncio.sleep(1)
         set_clocks(nodes, 0)
         await asyncio.sleep(3)
-        corrected_ms = real_ms(nodes)
+        corrected_ms, earlier = real_ms(nodes), {one.id for one in await runs.list(name="minutely")}
         await correct(nodes)
-        first, _ = await runs.result("across", 100, type=list[datetime])
-        assert 60 <= asyncio.get_running_loop().time() - began < 65
+        first, _ = await runs.result("across", 400, type=list[datetime])
+        assert 60 <= asyncio.get_running_loop().time() - began < 65 + LAG_MS_MAX / 1_000
         assert first.timestamp() == pytest.approx(wrong_ms / 1_000, abs=1)  # as before the replay
 
         async with client(nodes) as new:  # which has not heard from a node yet
@@ -222,15 +244,15 @@ async def test_workflows_keep_real_time(nodes):
 
         await asyncio.sleep(2)
         ticks = range(corrected_ms // 60_000 * 60 + 60, real_ms(nodes) // 1_000, 60)
-        started = [one for one in await runs.list(name="minutely") if one.created_at > corrected_ms / 1_000 + 1]
-        assert len(ticks) == 2
-        assert {one.id for one in started} == {f"minutely@{from_ms(one * 1_000):%Y-%m-%dT%H:%M:%SZ}" for one in ticks}
+        started = {one.id for one in await runs.list(name="minutely") if one.created_at > corrected_ms / 1_000 + 1}
+        assert len(ticks) == 7
+        assert started - earlier == {f"minutely@{from_ms(one * 1_000):%Y-%m-%dT%H:%M:%SZ}" for one in ticks}
 
 
 @simulated_nodes()
 async def test_every_node_gives_clients_the_new_time_once_the_command_returns(nodes):
     def offsets():
-        return [nodes[name].admin._router.stamp_ms() - real_ms(nodes) for name in nodes.names]
+        return [nodes[name].admin._router.clients_time_ms() - real_ms(nodes) for name in nodes.names]
 
     correcting = asyncio.ensure_future(nodes.on("n1", lambda node: node.admin.store_time.correct(8 * HOUR_MS)))
     while not correcting.done():

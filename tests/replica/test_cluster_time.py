@@ -9,6 +9,7 @@ import asyncio
 
 import pytest
 
+from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.host.abdication import Abdication
 from kvstore.operations import Put
 from kvstore.replica.cluster_time import CLOCKS_MAX, ClusterTime
@@ -129,7 +130,7 @@ def test_a_client_cannot_move_the_time_past_that_of_most_nodes() -> None:
 
 
 def test_the_time_for_clients_has_not_expired_in_a_shard_that_is_ahead() -> None:
-    assert ClusterTime(ClockAt(WALL)).for_clients([WALL, WALL + HOUR], WALL + HOUR) == WALL + HOUR - 300_000
+    assert ClusterTime(ClockAt(WALL)).for_clients(UNCORRECTED.last, [WALL], WALL + HOUR) == WALL + HOUR - 300_000
 
 
 @pytest.mark.parametrize(("behind", "expected"), [(300, WALL), (HOUR, WALL - HOUR), (-300, WALL + 300)])

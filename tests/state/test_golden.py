@@ -288,8 +288,8 @@ def test_a_large_delete() -> None:
 
 
 def test_a_correction_of_the_time() -> None:
-    step = CorrectTime(Corrections((Correction(5, -2),)), 6)
-    assert bytes(Maintain.of(1, [step]).operations).hex() == "91931691919205fe06"
+    step = CorrectTime(Corrections((Correction(5, -2, 3),)), 6)
+    assert bytes(Maintain.of(1, [step]).operations).hex() == "91931691919305fe0306"
 
 
 def test_a_trim_of_stored_results() -> None:

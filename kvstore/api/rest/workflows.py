@@ -31,7 +31,7 @@ from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document,
 from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import MIB, Limits
+from kvstore.base.limits import MIB, STAMP_AHEAD_MS_MAX, Limits
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.meta.policy import Access
 from kvstore.runs import control, queries, traces
@@ -56,7 +56,10 @@ class WorkflowEndpoint:
         self._bodies = bodies
 
     def _now(self) -> int:
-        return SystemClock().wall_ms() + self._service.time_corrections.last.offset_ms
+        """The time that workers go by. It trails a little, so the local clock is used if it confirms that."""
+        local = SystemClock().wall_ms() + self._service.time_corrections.last.offset_ms
+        stamp = self._service.stamp_ms()
+        return local if 0 < local - stamp <= STAMP_AHEAD_MS_MAX else stamp
 
     async def listing(self, request: web.Request) -> web.Response:
         texts: list[bytes] = []
