@@ -18,6 +18,7 @@ class Survey:
     cluster: str
     keyspaces: tuple[KeyspaceInfo, ...]  # all that the caller may see
     version: str = OLDEST  # of the cluster; nodes before 0.5 do not say
+    time_offset_ms: int = 0
 
 
 class Cluster(Protocol):

@@ -27,6 +27,7 @@ from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Sha
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.manifest import TIME_OFFSET
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, DiskFull, Store, StoreError, put
 from kvstore.base.clock import Clock
@@ -583,6 +584,8 @@ class Follower:
             fields["pause"] = shared.pause
         if not options.only:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
+        if survey.time_offset_ms or (newest is not None and TIME_OFFSET in newest.settings):
+            fields["settings"] = {**fields.get("settings", {}), TIME_OFFSET: survey.time_offset_ms}
         changed = {name for name, value in fields.items() if newest is None or getattr(newest, name) != value}
         if always or changed or self._claim.needs_renewal:
             time_ms = shared.label(after=newest.time_ms if newest else 0)

@@ -29,6 +29,8 @@ PER_SHARD = "backup.per_shard"
 """Lists the keyspaces that are not one moment. It is in `settings`, because 0.2 refuses unknown fields elsewhere."""
 RESTORING = "backup.restoring"
 """Likewise, the keyspaces that held an unfinished restore."""
+TIME_OFFSET = "backup.time_offset_ms"
+"""Likewise, the offset of a cluster whose time was corrected. The deadlines of workflows and queues include it."""
 _NO_POLICY = PolicyDocument()
 
 
@@ -93,6 +95,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def restoring(self) -> list[str]:
         return self._listed(RESTORING)
+
+    @property
+    def time_offset_ms(self) -> int:
+        offset_ms = self.settings.get(TIME_OFFSET)
+        return offset_ms if isinstance(offset_ms, int) else 0
 
     def _listed(self, setting: str) -> list[str]:
         listed = self.settings.get(setting)

@@ -83,7 +83,7 @@ def test_one_command_corrects_the_time(set_clocks, sign, words):
         set_clocks(0)
         eventually(lambda: reported(ctl) == [f"the store's time is 400d 0h {words} the nodes' clocks"])
         assert f"400d 0h {words}" in ctl("time").stdout
-        # A shard without an entry since its election follows clocks that step forward, and the others skip to it.
+        # A shard without an entry since its election follows clocks that step forward.
         offsets = r"345\d{5}s \(400d 0h\)" if sign > 0 else r"-345\d{5}s \(400d 0h\)|0s"
         assert re.search(f"to an offset of ({offsets})", ctl("time", "correct").stdout)
         assert_time_is_right(cluster)
@@ -102,18 +102,30 @@ def test_one_command_corrects_the_time(set_clocks, sign, words):
 
 
 @pytest.mark.slow
-def test_a_restored_delay_keeps_its_length_once_the_new_cluster_has_the_offset(tmp_path):
+@pytest.mark.parametrize(("offset", "take"), [("28800s", ["backup"]), ("-28800s", ["archive", "cut"])])
+def test_restored_delays_keep_their_length(tmp_path, offset, take):
+    path = str(tmp_path / "copy")
     with three_nodes() as old:
         ctl = Kvctl(endpoints_of(old))
-        ctl("time", "correct", "--offset", "8h")
-        ctl("queue", "put", "jobs", "job", "--delay", "1s")
-        ctl("backup", str(tmp_path / "backup"))
-    with three_nodes() as new, new.sync_client() as kv:
-        ctl = Kvctl(endpoints_of(new))
-        ctl("restore", str(tmp_path / "backup"))
-        assert Queue(kv, "jobs").claim(2) is None
+        ctl("time", "correct", f"--offset={offset}")
+        ctl("queue", "put", "jobs", "soon", "--delay", "1s")
+        ctl("queue", "put", "jobs", "later", "--delay", "1h")
+        ctl(*take, path)
+
+    def assert_delays_are_right(cluster):
+        with cluster.sync_client() as kv:
+            assert (Queue(kv, "jobs").claim(10).value, Queue(kv, "jobs").claim(0)) == (b"soon", None)
+        assert_time_is_right(cluster)
+
+    with three_nodes() as empty:
+        restored = orjson.loads(Kvctl(endpoints_of(empty))("restore", path, "--settings", "-o", "json").stdout)
+        assert (restored.get("time_command"), restored["settings_skipped"]) == (None, [])
+        assert_delays_are_right(empty)
+    with three_nodes() as used:
+        ctl = Kvctl(endpoints_of(used))
+        ctl("keyspaces", "create", "other")
+        assert f"kvctl time correct --offset={offset}" in ctl("restore", path).stderr
         for corrected in (True, False):
-            assert orjson.loads(ctl("time", "correct", "--offset", "8h", "-o", "json").stdout)["corrected"] == corrected
-        with new.sync_client() as later:
-            assert Queue(later, "jobs").claim(10) is not None
-        assert_time_is_right(new)
+            answer = orjson.loads(ctl("time", "correct", f"--offset={offset}", "-o", "json").stdout)
+            assert answer["corrected"] == corrected
+        assert_delays_are_right(used)

@@ -13,6 +13,10 @@ from kvstore.cli.target import Target, kvctl_command, run, target_of
 CORRECT_SECONDS = 45.0  # the node waits for the shards before and after the change
 
 
+def _parse_offset(text: str) -> int:
+    return -parse_seconds(text[1:]) if text.startswith("-") else parse_seconds(text)
+
+
 @click.group(invoke_without_command=True, short_help="Show or correct the store's time.")
 @click.pass_context
 def time(context: click.Context) -> None:
@@ -30,9 +34,9 @@ async def _show(target: Target) -> None:
 @time.command(epilog="\b\nExamples:\n  kvctl time\n  kvctl time correct")
 @click.option(
     "--offset",
-    type=parse_seconds,
+    type=_parse_offset,
     metavar="DURATION",
-    help="After a restore from a corrected cluster: raise the offset to the one that it had. This cannot be undone.",
+    help="Set the offset that `kvctl restore` names. Raising it makes this cluster's own timers end early by as much.",
 )
 @kvctl_command
 async def correct(target: Target, offset: int | None) -> None:
@@ -41,7 +45,7 @@ async def correct(target: Target, offset: int | None) -> None:
     First make sure that every host's clock is right: the command can check only that they agree. It returns once
     every shard follows the clocks, and changes nothing if they already do.
     """
-    query = f"?offset_ms={offset * 1_000}" if offset else ""
+    query = "" if offset is None else f"?offset_ms={offset * 1_000}"
     async with target.rest(seconds=CORRECT_SECONDS) as rest:
         _print(target, await rest.change("POST", f"/v1/time/correct{query}"))
 

@@ -49,7 +49,7 @@ class RestCluster:
                 for row in await self._rest.get("/v1/keyspaces")
                 if row["name"] != LOCK_KEYSPACE  # each cut changes it again
             )
-        return Survey(cluster, keyspaces, str(routes.get("cluster_version", OLDEST)))
+        return Survey(cluster, keyspaces, str(routes.get("cluster_version", OLDEST)), routes.get("time_offset_ms", 0))
 
     async def ancestors(self) -> list[str]:
         try:

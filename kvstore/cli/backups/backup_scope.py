@@ -49,6 +49,7 @@ class BackupScope(ShardReader):
         super().__init__(rest)
         self._only = only
         self._cluster = ""
+        self._time_offset_ms = 0
         self._takes_cuts = False  # unlike a snapshot, a cut never makes the cluster refuse a write
         self._keyspaces: list[KeyspaceInfo] = []  # as last listed
         self._restoring: set[int] = set()  # at any listing
@@ -57,6 +58,7 @@ class BackupScope(ShardReader):
         """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
         routes = await self._rest.routes()
         cluster = routes.get("cluster_id")  # absent in 0.2
+        self._time_offset_ms = routes.get("time_offset_ms", 0)
         self._takes_cuts = ClusterVersion(routes.get("cluster_version", OLDEST)).allows(Feature.YIELDING_PINS)
         try:
             await (self._rows() if self._only else self._policy())
@@ -114,6 +116,8 @@ class BackupScope(ShardReader):
             settings = {row["name"]: row["value"] for row in rows if row["changed"]}
             factors = {name: settings[key] for name in keyspaces if (key := FACTOR_PREFIX + name) in settings}
             policy = await self._policy()
+        if self._time_offset_ms:
+            settings[manifest.TIME_OFFSET] = self._time_offset_ms
         if per_shard:
             settings[manifest.PER_SHARD] = list(per_shard)
         if restoring := [name for name, number in keyspaces.items() if number in self._restoring]:

@@ -165,6 +165,7 @@ def _print_summary(
                 "revisions": run.floors,
                 "written_meanwhile": run.read_back.written,
                 **skipped,
+                **({"time_command": run.time_command} if run.time_command else {}),
                 **policy_counts(manifest),
                 "seconds": round(seconds, 3),
             }

@@ -1,4 +1,4 @@
-"""The steps of `kvctl restore`: keyspaces, then their records (backup/restore.py), then settings and policy.
+"""The steps of `kvctl restore`: time offset, keyspaces, their records (backup/restore.py), then settings and policy.
 
 Invariant: a keyspace that holds other data is refused before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
@@ -21,10 +21,11 @@ from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.backups.backup import counting
 from kvstore.cli.backups.restore_check import ReadBack
 from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
-from kvstore.cli.backups.restore_scope import check_policy, restore_policy, restore_settings
+from kvstore.cli.backups.restore_scope import check_policy, restore_policy, restore_settings, restore_time_offset
 from kvstore.cli.backups.restore_source import Source
 from kvstore.cli.backups.restore_ttls import reset_ttls
 from kvstore.cli.backups.restore_upload import Uploader
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import note
@@ -90,6 +91,8 @@ class RestoreRun:
         except RestoreRefused as error:
             raise CommandFailed("REFUSED", str(error)) from None
         self._known: dict[str, Any] = {}  # the existing keyspaces, by name
+        self._is_empty = False  # the whole cluster
+        self.time_command: str | None = None  # see restore_time_offset
         self.read_back = ReadBack()
 
     @property
@@ -105,6 +108,8 @@ class RestoreRun:
         try:
             if any([await part.survey() for part in self._parts if part.name in self._known]):
                 note(f"resuming an earlier restore of this {'archive' if source.at else 'backup'}")
+            else:
+                self._is_empty = self._known.keys() <= {LOCK_KEYSPACE, *(part.name for part in self._parts)}
         except NotEmpty as error:
             resume = "to resume an interrupted restore, pass the --at that it printed; otherwise " if source.at else ""
             hint = "restore into a new cluster or --as another name, or delete the keys with kvctl delete-range"
@@ -113,6 +118,7 @@ class RestoreRun:
     async def write(self, *, with_settings: bool) -> dict[str, list[str]]:
         """Returns the names of what was skipped, under the fields of the command's JSON."""
         manifest = self._source.manifest
+        self.time_command = await restore_time_offset(self._rest, manifest, is_empty=self._is_empty)
         await prepare_keyspaces(self._rest, manifest, self._known)
         version = ClusterVersion((await self._rest.get("/v1/routes")).get("cluster_version", OLDEST))
         marked = self._sinks if version.allows(Feature.LINEAGE) else []

@@ -1,4 +1,4 @@
-"""Selects what to restore from a backup, and restores its settings, credentials and tenant limits."""
+"""Selects what to restore from a backup, and restores its settings, credentials, limits and time offset."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backup.manifest import PER_SHARD, RESTORING, Manifest
+from kvstore.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Manifest
 from kvstore.base.policy_document import PolicyDocument, check_name
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
+from kvstore.cli.render import duration_text, note
 from kvstore.cli.rest import Rest
+
+SAME_OFFSET_MS = 2_000  # a cluster does not correct a smaller difference
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +80,37 @@ async def restore_policy(rest: Rest, policy: PolicyDocument) -> list[str]:
     return skipped
 
 
+async def restore_time_offset(rest: Rest, manifest: Manifest, *, is_empty: bool) -> str | None:
+    """Give an empty cluster the offset that the restored deadlines include; another may have deadlines of its own.
+
+    Returns the command that is left to the operator, if any. Within one cluster, corrections leave deadlines valid.
+    """
+    routes, wanted_ms = await rest.get("/v1/routes"), manifest.time_offset_ms
+    late_ms = wanted_ms - routes.get("time_offset_ms", 0)
+    if abs(late_ms) <= SAME_OFFSET_MS or routes.get("cluster_id") == manifest.cluster:
+        return None
+    why = "this cluster holds other keyspaces or keys"
+    if is_empty:
+        try:
+            await rest.change("POST", f"/v1/time/correct?offset_ms={wanted_ms}")
+        except CommandFailed as failed:
+            why = failed.message
+        else:
+            note(f"the store's time now has the offset of the source, {wanted_ms // 1_000}s")
+            return None
+    command = f"kvctl time correct --offset={wanted_ms // 1_000}s"
+    restored, own = ("late", "early") if late_ms > 0 else ("early", "late")
+    note(f"warning: the source's time had another offset, which was not restored: {why}")
+    note(f"restored workflow timers, queue delays and claims will end {duration_text(abs(late_ms) / 1_000)} {restored}")
+    note(f"to make this cluster's own end that much {own} instead, run before you start workers: {command}")
+    return command
+
+
 async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
     """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
     for name, value in manifest.settings.items():
-        if name in (PER_SHARD, RESTORING):
+        if name in (PER_SHARD, RESTORING, TIME_OFFSET):
             continue
         try:
             await rest.change("PATCH", "/v1/settings", {name: value})
