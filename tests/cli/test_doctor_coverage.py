@@ -131,6 +131,11 @@ def test_every_alert_has_a_check(alert):
     assert check in [name for name, level in checks(condition()) if level != REMARK]
 
 
+@pytest.mark.parametrize(("used", "expected"), [(None, []), (100, []), (101, [("memory", WARNING)])])
+def test_memory_beyond_the_budget(used, expected):
+    assert checks(having(statuses={"n2": {"memory": {"budget_bytes": 100, "used_bytes": used}}})) == expected
+
+
 @pytest.mark.parametrize(
     ("counter", "count", "expected"),
     [

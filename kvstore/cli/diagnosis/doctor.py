@@ -82,6 +82,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_replicas.lagging_replicas,
         doctor_replicas.apply_lag,
         doctor_health.records,
+        doctor_health.memory,
         doctor_health.clocks,
         doctor_health.store_time,
         doctor_capacity.slow_nodes,

@@ -1,4 +1,4 @@
-"""Doctor's checks of the nodes' health records, clocks and time. Full disks and damage have more detailed checks."""
+"""Doctor's checks of the nodes' health records, memory, clocks and time. Disks have more detailed checks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.health import STALLS, Ailment
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.diagnosis.observed import NodeSeen
-from kvstore.cli.render import duration_text
+from kvstore.cli.render import bytes_text, duration_text
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 CATCH_UP_SECONDS_BAD = 3_600  # a longer wait may be worse than the outage that the remedy takes
@@ -60,6 +60,20 @@ def _slow_disk(node: NodeSeen) -> Finding:
         why=f"{' and '.join(texts) or 'a log write took more than 2 seconds'}; {_GIVES_WAY}",
         next=[f"on {node.name}: iostat -x 1; dmesg | tail", f"kvctl node drain {node.name} --wait"],
     )
+
+
+def memory(evidence: Evidence) -> Iterator[Finding]:
+    for name, status in evidence.statuses.items():
+        sizes = status.get("memory") or {}  # absent before 0.5
+        used, budget = sizes.get("used_bytes") or 0, sizes.get("budget_bytes") or 0
+        if 0 < budget < used:
+            yield Finding(
+                check="memory",
+                level=WARNING,
+                what=f"node {name} uses {bytes_text(used)} of memory, beyond its budget of {bytes_text(budget)}",
+                why="no pool limits shards, leases and open watches; the kernel may kill the node",
+                next=["raise its --memory, or add nodes: docs/installing.md#memory"],
+            )
 
 
 def clocks(evidence: Evidence) -> Iterator[Finding]:

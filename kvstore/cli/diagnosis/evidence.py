@@ -37,7 +37,7 @@ OF_HEALTH = (
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials", "node_restarted",
     "result_trims", "audit_diverted",
 )  # fmt: skip
-OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", "store_time", *OF_HEALTH)
+OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", "store_time", "memory", *OF_HEALTH)
 OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
 OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "host_majority")
