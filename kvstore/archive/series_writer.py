@@ -23,7 +23,7 @@ from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo, Pause
 from kvstore.archive.retention import DELETED, PAUSE_MS_MIN, Attempt, main_pause
 from kvstore.backup.encryption import KeyMismatch, WrongKey
-from kvstore.backup.fetch import Advance, Blocking, Fetcher, requests_for
+from kvstore.backup.fetch import Advance, Blocking, Fetcher, busiest_first, requests_for
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError, put
 from kvstore.base.clock import Clock
@@ -282,6 +282,7 @@ class SeriesWriter:
             requests = list(requests_for(keyspace, new, SnapshotToken.decode(parent.snapshot) if parent else None))
             if parent is None:
                 logger.info("%s: reading a base", keyspace.name)
+                requests = busiest_first(requests)
             with nullcontext(_ignore) if parent else shared.progress() as advance:
                 pieces = await shared.fetcher.fetch(requests, attempt.new_name, advance)
             read_ms = int((self._loop.time() - begun) * 1_000) + 1

@@ -8,7 +8,7 @@ Invariant: memory is bounded by one block and one upload per stream.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,6 +20,7 @@ from kvstore.backup.piece_files import Advance as Advance
 from kvstore.backup.store import Store, StoreError
 from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, OnlyCopyDamaged, Unauthenticated
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SNAPSHOT_CHUNK_BYTES
+from kvstore.base.position import Position
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import keyspace_range
 from kvstore.base.tasks import Tasks
@@ -75,6 +76,15 @@ def requests_for(keyspace: KeyspaceId, new: SnapshotToken, old: SnapshotToken | 
             if since > revision:
                 raise Compacted("the keyspace's revisions went back")
             yield PieceRequest(keyspace, low, high, revision, since, old.pin)
+
+
+def busiest_first(requests: Iterable[PieceRequest], earlier: Position | None = None) -> list[PieceRequest]:
+    """Order by the number of changes, since `earlier` or ever.
+
+    A shard keeps only so many changes for a snapshot. The more data the other shards hold, the surer a busy one is to
+    lose the snapshot while it waits for them.
+    """
+    return sorted(requests, key=lambda one: (0 if earlier is None else earlier.at(one.start)) - (one.revision or 0))
 
 
 class Fetcher:

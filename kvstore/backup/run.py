@@ -17,7 +17,7 @@ from typing import Protocol
 
 from kvstore.backup.cover import gaps
 from kvstore.backup.destination import Destination
-from kvstore.backup.fetch import Fetcher, KeyspaceId, PieceRequest, PieceSource
+from kvstore.backup.fetch import Fetcher, KeyspaceId, PieceRequest, PieceSource, busiest_first
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import Advance
@@ -143,6 +143,7 @@ class BackupRun:
             for gap in self._gaps(keyspace.number)
             for start, end, revision in ([(*gap, None)] if position is None else position.within(*gap))
         ]
+        requests = busiest_first(requests, self._snapshots.lost.get(keyspace.number))
         await self._fetcher.fetch(requests, self._destination.new_piece, self._advance, self._keep)
         await self._snapshots.release(keyspace.number)
 

@@ -49,6 +49,7 @@ class BackupSnapshots:
         self._tokens: dict[int, SnapshotToken] = {}
         self._names: dict[int, str] = {}  # of the keyspaces that this run has begun
         self.problems: dict[int, str] = {}  # why a keyspace is read per shard
+        self.lost: dict[int, Position] = {}  # of the last snapshot that was forgotten
         with suppress(FileNotFoundError, ValueError, msgspec.MsgspecError, Invalid, BackupDamaged, KeyMismatch):
             saved = msgspec.json.decode(b"".join(self._store.read(SNAPSHOTS)), type=dict[int, str])
             self._tokens = {number: SnapshotToken.decode(token) for number, token in saved.items()}
@@ -90,7 +91,8 @@ class BackupSnapshots:
     async def forget(self, number: int) -> None:
         """The next `position` takes another snapshot."""
         await self.release(number)
-        self._tokens.pop(number, None)
+        if (token := self._tokens.pop(number, None)) is not None:
+            self.lost[number] = token.position
         self.problems.pop(number, None)
 
     def is_lost(self, number: int, pieces: list[PieceInfo]) -> bool:

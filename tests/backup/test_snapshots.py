@@ -222,6 +222,28 @@ def test_a_backup_that_loses_its_snapshot_reads_the_keyspace_again(bank, after_f
         assert copy.get_many(["a", "i"]) == [b"99", b"101"]
 
 
+def test_the_busiest_shard_is_read_first(bank, after_first_piece, monkeypatch):
+    """By all its changes at first, and after a lost snapshot by those since then."""
+    starts, copy = [], fetch.Fetcher._copy
+
+    async def recorded(fetcher, request, *rest):
+        starts.append(request.start)
+        return await copy(fetcher, request, *rest)
+
+    async def lose(run):
+        await run._snapshots._renew(next(iter(run.pieces)), 0)
+        bank.kv.put("e", "100")
+        bank.kv.put("e", "100")
+        bank.kv.put("a", "100")
+
+    for _ in range(10):
+        bank.kv.put("i", "100")
+    monkeypatch.setattr(fetch.Fetcher, "_copy", recorded)
+    after_first_piece.append(lose)
+    assert bank.back_up()["per_shard"] == []
+    assert (starts[0], starts[-3:]) == (b"g", [b"d", b"", b"g"])
+
+
 def test_a_backup_that_keeps_losing_its_snapshot_finishes_per_shard(bank, after_first_piece, monkeypatch):
     monkeypatch.setattr("kvstore.backup.run.RESTARTS", 0)
 
