@@ -67,7 +67,7 @@ SUBJECTS = {
     "large-archive": Subject(large_archive.measure, 240, "a million pieces, beside release 0.4.0"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
     "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),
-    "large": Subject(large.measure, 3_600, "1 GB and 10 GB: load, restart, join, backup, delete; needs 100 GB of disk"),
+    "large": Subject(large.measure, 2_000, "1 GB and 10 GB: load, restart, join, backup, delete; needs 65 GB of disk"),
     "integrity": Subject(integrity.measure, 600, "cold data beside release 0.4.0, and the scrub"),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }

@@ -12,6 +12,7 @@ import signal
 from collections.abc import Awaitable
 from contextlib import suppress
 from itertools import cycle
+from pathlib import Path
 
 from benchmarks import clusters
 from benchmarks.load import key_of
@@ -61,9 +62,15 @@ async def _measure(run: Run, megabytes: int) -> Table:
             await row("Restart one node", _restart(cluster, "n2"))
             await row("Add a fourth node", _add(cluster, "n4"))
             await row("Backup", kvctl(cluster.endpoints, "backup", folder / "backup"))
+            await asyncio.to_thread(_remove, folder / "backup")
             await row("Delete", flushed(second.call(_delete, cluster.endpoints, keys)))
-    await asyncio.to_thread(shutil.rmtree, folder)  # the next size needs the space
+    await asyncio.to_thread(_remove, folder)  # the next size needs the space
     return table
+
+
+def _remove(folder: Path) -> None:
+    shutil.rmtree(folder)
+    os.sync()  # or the next step would wait for the file system
 
 
 async def _peak(cluster: ProcessCluster, work: asyncio.Future[object]) -> float:
