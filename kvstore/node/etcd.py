@@ -21,6 +21,7 @@ from kvstore.api.etcd import election, kv, lease, lock, watch
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.metrics import Exporter
+from kvstore.api.etcd.ranges import RangeReader
 from kvstore.api.etcd.snapshot import Snapshots
 from kvstore.api.etcd.traffic import NodeTraffic
 from kvstore.api.etcd.transport import gateway
@@ -102,7 +103,7 @@ class NodeEtcd:
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)
         availability = Availability(parts.router, parts.peer_alive)
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
-        methods += lease.methods(batcher, availability, parts.admin.renewal_backlog.note)
+        methods += lease.methods(batcher, RangeReader(batcher), availability, parts.admin.renewal_backlog.note)
         methods += self._snapshots(parts, availability).methods()
         guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         traffic, exporter = NodeTraffic(), self._make_exporter(parts, availability)

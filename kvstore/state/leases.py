@@ -49,6 +49,7 @@ from kvstore.state.lease_records import (
     parse_entry,
 )
 from kvstore.state.lease_scopes import OutsideKeys
+from kvstore.state.maintenance import RULES_0_5
 from kvstore.state.timers import Timer, Timers, TimersMeta
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES
 from kvstore.storage.protocol import Held, Record
@@ -60,6 +61,7 @@ SWEEP_LARGE_MS = 30_000  # a list that is too long to double is swept periodical
 ENTRY_KEYS_MAX = 2_000  # once a log entry has examined this many keys of ended leases, the rest wait for the sweeper
 ETCD_REVISION_KEYS_MAX = 5_000  # of one lease at one revision; many more would stall apply into an election
 ETCD_REVISION_BYTES_MAX = 9 * MIB  # of those keys and their values; with their overhead, history can still hold them
+ETCD_LIST_BYTES_MAX = 2 * MIB  # of their entries in the list, from RULES_0_5 on; long keys take much longer to delete
 HELD_MS = LEASE_TTL_MS_MAX + 1  # the timer of an imported lease whose TTL has not started
 
 LEASE_NOT_FOUND: Final = Failure(
@@ -84,6 +86,7 @@ class Keys(Protocol):
     start: bytes
     end: bytes
     stamp: int
+    rules: int
     settings: Settings | None
 
     def is_locked(self, key: bytes) -> bool: ...
@@ -343,7 +346,8 @@ class Leases:
             return 0
         start, end = LEASES + home + b"\0", LEASES + group_end(home)
         keys_max = ETCD_REVISION_KEYS_MAX if self.etcd else LEASE_PAGE_MAX
-        pairs, _ = self._store.scan(start, end, limit=min(lease.listed, keys_max), bytes_max=sys.maxsize)
+        bytes_max = ETCD_LIST_BYTES_MAX if self.etcd and self._shard.rules >= RULES_0_5 else sys.maxsize
+        pairs, _ = self._store.scan(start, end, limit=min(lease.listed, keys_max), bytes_max=bytes_max)
         self._examined += len(pairs)
         listed = [self._shard.prefix + parse_entry(record)[1] for _, record in pairs]
         keys = sorted(key for key in listed if self.holds(lease.id, key))

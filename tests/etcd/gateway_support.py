@@ -27,7 +27,7 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
 
 def all_methods():
     data = [method for module in (kv, watch, lock, election) for method in module.methods(Batcher())]
-    data += lease.methods(Mock(), Mock(), Mock())
+    data += lease.methods(Mock(), Mock(), Mock(), Mock())
     needs = ("backups", "pieces", "relay", "availability", "authenticator", "metrics", "folder")
     data += Snapshots(**dict.fromkeys(needs, Mock())).methods()
     parts = dict.fromkeys(("service", "availability", "authenticator", "admin", "client_urls", "disk_full"), Mock())

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 from click.testing import CliRunner
 
+from kvstore.api.etcd import errors
 from kvstore.api.etcd.lease import RENEWALS_MAX
 from kvstore.api.etcd.rpc import Status
 from kvstore.cli.main import kvctl
@@ -54,6 +55,20 @@ def test_a_lease_with_a_chosen_id(etcd, prefix, lease):
     assert etcd.call("Range", key=prefix, range_end=prefix + b"z").count == 0
     assert etcd.call("LeaseTimeToLive", ID=lease).TTL == -1
     assert refusal(etcd, "LeaseRevoke", ID=lease)[0] == Status.NOT_FOUND
+
+
+def test_a_list_of_keys_takes_memory_from_the_pool(etcd_cluster, etcd, prefix):
+    lease, keys = grant(etcd), [prefix + b"%02000d" % number for number in range(50)]
+    etcd.call("Txn", success=[{"request_put": {"key": key, "lease": lease}} for key in keys])
+    assert list(etcd.call("LeaseTimeToLive", ID=lease, keys=True).keys) == keys
+    with pytest.MonkeyPatch.context() as patch:
+        for name in etcd_cluster.nodes:
+            patch.setattr(etcd_cluster.memory(name).responses, "total", 90_000)
+        assert refusal(etcd, "LeaseTimeToLive", ID=lease, keys=True) == (
+            errors.TOO_MANY_REQUESTS.status,
+            errors.TOO_MANY_REQUESTS.message,
+        )
+        assert etcd.call("LeaseTimeToLive", ID=lease).TTL > 0
 
 
 def test_ttl_limits(etcd):

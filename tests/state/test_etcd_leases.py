@@ -19,7 +19,7 @@ from kvstore.state.change_log import REVISION_BYTES_MAX
 from kvstore.state.command import Maintain
 from kvstore.state.history import Settings
 from kvstore.state.lease_records import lease_id
-from kvstore.state.maintenance import Configure, ExpireLeases
+from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate, Configure, ExpireLeases
 from kvstore.state.nested import CHANGE_BYTES
 from tests.state.machine import PREFIX, Machine
 
@@ -50,6 +50,15 @@ def test_expiry_deletes_thousands_of_keys_at_one_revision(machine):
     assert lease_id(home) == -7
     machine.entry(Maintain.of(1, [ExpireLeases([(home, machine.state.leases.timers.get(home).serial)], 0)]))
     assert (machine.state.revision, machine.state.leases.has_keys) == (REVISION + 1, False)
+
+
+@pytest.mark.parametrize(("rules", "is_done"), [(RULES_0_4, True), (RULES_0_5, False)])
+def test_long_keys_are_deleted_in_smaller_revisions(machine, rules, is_done):
+    machine.entry(Maintain.of(1, [Activate(machine.state.settings, rules)]))
+    machine.plain(step("copy", [b"%02000d" % number for number in range(1_500)]), step("finish"))
+    assert machine.plain(RevokeLease(0, -7)) == [LeaseRevoked(True, is_done, REVISION + 1)]
+    machine.plain(ForgetKeys(0, -7, 0, [], True))
+    assert not machine.state.leases.has_keys
 
 
 def test_a_lease_too_large_for_one_revision_keeps_the_history(machine):

@@ -10,7 +10,8 @@ import asyncio
 import heapq
 import math
 import secrets
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -18,6 +19,7 @@ from typing import Any, cast
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.ranges import Budget, RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError
 from kvstore.base.limits import FRAME_OPERATIONS_MAX, MIB
@@ -42,6 +44,7 @@ BACKLOG_SECONDS = 0.5  # a stream that has had unread requests for this long has
 HEADER_WAIT_SECONDS = 0.5  # a quarter of the shortest TTL
 REVISION_READ_SECONDS = 1.0  # between background reads, on a node without a replica
 KEYS_BYTES_MAX = 64 * MIB  # in one TimeToLive response
+ITEM_BYTES = 64  # of memory for each listed key, beside its bytes
 POLL_SECONDS = 0.02
 MERGE_STEP = 256  # keys or leases added to a response between looks at the clock
 
@@ -100,7 +103,9 @@ class UnreadRenewals:
         return self._seconds >= BACKLOG_SECONDS
 
 
-def methods(batcher: Batcher, availability: Availability, note_backlog: Callable[[int], None]) -> list[Method]:
+def methods(
+    batcher: Batcher, ranges: RangeReader, availability: Availability, note_backlog: Callable[[int], None]
+) -> list[Method]:
     """`note_backlog` takes the id of a shard whose renewals are waiting to be read."""
 
     def report(call: Call) -> None:
@@ -111,8 +116,10 @@ def methods(batcher: Batcher, availability: Availability, note_backlog: Callable
     return [
         Method(service + "Grant", ("lease/grant",), pb.LeaseGrantRequest, partial(_grant, batcher, headers)),
         Method(service + "Revoke", _routes("revoke"), pb.LeaseRevokeRequest, partial(_revoke, batcher, headers)),
-        Method(service + "TimeToLive", _routes("timetolive"), pb.LeaseTimeToLiveRequest, partial(_inspect, batcher)),
-        Method(service + "Leases", _routes("leases"), pb.LeaseLeasesRequest, partial(_list, batcher)),
+        Method(
+            service + "TimeToLive", _routes("timetolive"), pb.LeaseTimeToLiveRequest, partial(_inspect, batcher, ranges)
+        ),
+        Method(service + "Leases", _routes("leases"), pb.LeaseLeasesRequest, partial(_list, batcher, ranges)),
         Method(
             service + "KeepAlive",
             ("lease/keepalive",),
@@ -192,14 +199,23 @@ async def _settled(batcher: Batcher, call: Call, operation: InspectLease) -> Lea
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _inspect(batcher: Batcher, call: Call, request: Message) -> Message:
-    lease, limit = request.ID, LEASE_PAGE_MAX if request.keys else 0
-    pages: list[list[bytes]] = []
-    cursor, size = b"", 0
+async def _inspect(batcher: Batcher, ranges: RangeReader, call: Call, request: Message) -> Message:
+    if not request.keys:
+        return await _time_to_live(batcher, call, request.ID, None)
+    async with ranges.budget(call, serializable=False) as budget:
+        return await _time_to_live(batcher, call, request.ID, budget)
+
+
+async def _time_to_live(batcher: Batcher, call: Call, lease: int, budget: Budget | None) -> Message:
+    """With a `budget`, it lists the keys."""
+    pages: list[deque[bytes]] = []
+    cursor, size, limit = b"", 0, LEASE_PAGE_MAX if budget else 0
     while lease and (info := await _settled(batcher, call, InspectLease(0, lease, limit, cursor))):
-        pages.append(sorted(info.keys))
-        if (size := size + sum(map(len, info.keys))) > KEYS_BYTES_MAX:
-            raise RpcError(Status.RESOURCE_EXHAUSTED, f"kvstore: the lease's keys exceed {KEYS_BYTES_MAX // MIB} MiB")
+        if budget is not None:
+            pages.append(deque(sorted(info.keys)))
+            if (size := size + sum(map(len, info.keys))) > (size_max := min(KEYS_BYTES_MAX, budget.bytes_max)):
+                raise RpcError(Status.RESOURCE_EXHAUSTED, f"kvstore: the lease's keys exceed {size_max // MIB} MiB")
+            await budget.resize(min(budget.bytes_max, size + ITEM_BYTES * LEASE_PAGE_MAX * (len(pages) - 1)))
         if info.cursor is None:
             response = pb.LeaseTimeToLiveResponse(
                 header=await _header(batcher, call),
@@ -208,7 +224,7 @@ async def _inspect(batcher: Batcher, call: Call, request: Message) -> Message:
                 grantedTTL=_seconds(info.ttl_ms),
             )
             slices = call.service.slices(call.keyspace)
-            for count, key in enumerate(heapq.merge(*pages), 1):
+            for count, key in enumerate(heapq.merge(*map(_drained, pages)), 1):
                 response.keys.append(key)
                 if count % MERGE_STEP == 0:
                     await slices.pause()
@@ -217,20 +233,28 @@ async def _inspect(batcher: Batcher, call: Call, request: Message) -> Message:
     return pb.LeaseTimeToLiveResponse(header=await _header(batcher, call), ID=lease, TTL=-1)
 
 
-async def _list(batcher: Batcher, call: Call, _: Message) -> Message:
+def _drained(keys: deque[bytes]) -> Iterator[bytes]:
+    """Frees each key as the response copies it."""
+    while keys:
+        yield keys.popleft()
+
+
+async def _list(batcher: Batcher, ranges: RangeReader, call: Call, _: Message) -> Message:
     """As in etcd, the leases that expire first come first."""
     pages: list[list[tuple[int, int]]] = []
     cursor = b""
-    while cursor is not None:
-        page = await batcher.read(call, ListLeases(0, cursor))
-        pages.append(sorted([(info.left_ms, info.lease) for info in page.leases]))
-        cursor = page.cursor
-    response = pb.LeaseLeasesResponse(header=await _header(batcher, call))
-    slices = call.service.slices(call.keyspace)
-    for count, (_left_ms, lease) in enumerate(heapq.merge(*pages), 1):
-        response.leases.add(ID=lease)
-        if count % MERGE_STEP == 0:
-            await slices.pause()
+    async with ranges.budget(call, serializable=False) as budget:
+        while cursor is not None:
+            page = await batcher.read(call, ListLeases(0, cursor))
+            pages.append(sorted([(info.left_ms, info.lease) for info in page.leases]))
+            await budget.resize(min(budget.bytes_max, budget.used + 2 * ITEM_BYTES * len(page.leases)))
+            cursor = page.cursor
+        response = pb.LeaseLeasesResponse(header=await _header(batcher, call))
+        slices = call.service.slices(call.keyspace)
+        for count, (_left_ms, lease) in enumerate(heapq.merge(*pages), 1):
+            response.leases.add(ID=lease)
+            if count % MERGE_STEP == 0:
+                await slices.pause()
     return response
 
 
