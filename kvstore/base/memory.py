@@ -47,6 +47,8 @@ class Memory:
         """Changes that wait for the readers of native and REST watches."""
         self.gateway = Pool(percent)
         """Messages of etcd's JSON streams that wait to be encoded."""
+        self.tls_buffers = Pool(6 * percent)
+        """What idle HTTP/1.1 connections keep of large messages. Like stored results, it is not set aside."""
         self.stalled = StalledReaders()  # those that hold a part of `responses`
 
         self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it

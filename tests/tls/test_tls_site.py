@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from types import SimpleNamespace
 
 import aiohttp
@@ -66,6 +66,20 @@ async def test_idle_tls_connections_are_closed(pki):
         raw = site.connect(b"")
         with await asyncio.to_thread(pki.context().wrap_socket, raw, server_hostname="127.0.0.1"):
             await until(lambda: site.metrics.connections_cut == 1 and descriptors(site.port) == 1)
+
+
+async def test_connections_whose_buffers_have_grown_stay_open_only_while_there_is_room(pki):
+    async with serve(pki) as site, AsyncExitStack() as stack:
+        pool, closed = site.state.memory.tls_buffers, []
+        pool.total = 4_000_000
+        for times in (200_000, 200_000, 200_000, 1):
+            session = await stack.enter_async_context(aiohttp.ClientSession())
+            response = await session.get(f"https://127.0.0.1:{site.port}/?times={times}", ssl=pki.context("node"))
+            assert len(await response.read()) == 5 * times
+            closed.append(response.headers.get("Connection") == "close")
+        assert closed == [False, False, True, False]
+        await stack.aclose()
+        await until(lambda: pool.used == 0)
 
 
 async def test_a_client_that_stops_reading_is_disconnected(pki):

@@ -96,6 +96,8 @@ class BoundedHandler(web.RequestHandler):
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
+        if self.front is not None and not resp.prepared and not self.front.may_stay_open(resp.content_length or 0):
+            resp.force_close()
         result = await super().finish_response(request, resp, start_time)
         if self.front is not None:
             self.front.response_sent(overloaded=resp.status == OVERLOADED_STATUS, keep_alive=bool(resp.keep_alive))
@@ -189,6 +191,8 @@ class Connection(asyncio.Protocol):
         self.plaintext_refused = False
         self.unsent = Hold(state.memory.responses, "")
         self._heads = Hold(state.memory.requests, "")
+        self._tls_buffers = Hold(state.memory.tls_buffers, "")
+        self._read_max = self._written_max = 0  # the most at once
         self._encrypted = False
         self._slot = slot
         self._loop = asyncio.get_running_loop()
@@ -243,6 +247,7 @@ class Connection(asyncio.Protocol):
                 timer.cancel()
         del self.state.connections[self]
         self._heads.release()
+        self._tls_buffers.release()
         self.unsent.release()
         self.state.memory.stalled.discard(self.unsent)
         self.state.slots.release(self.slot)
@@ -286,6 +291,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._lingering:
             return
+        if self._encrypted:
+            self._read_max = max(self._read_max, len(data))
         if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
@@ -354,9 +361,26 @@ class Connection(asyncio.Protocol):
         return True
 
     def _send(self, response: bytes, overloaded: bool) -> None:
-        if not self.transport.is_closing():
+        if self.transport.is_closing():
+            return
+        if not self._encrypted or self.may_stay_open(len(response)):
             self.transport.write(response)
-            self.response_sent(overloaded=overloaded, keep_alive=True)
+        else:
+            self.transport.write(response.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
+            self._draining = True
+        self.response_sent(overloaded=overloaded, keep_alive=not self._draining)
+
+    def may_stay_open(self, response_bytes: int) -> bool:
+        """Whether there is room for what a TLS connection would keep after this response: its buffers never shrink."""
+        if not self._encrypted:
+            return True
+        self._written_max = max(self._written_max, response_bytes)
+        size, held = 3 * self._read_max + 3 * self._written_max // 2, self._tls_buffers
+        if size > max(held.amount, UNMETERED_BYTES):
+            if held.pool.used + size - held.amount > held.pool.total:
+                return False
+            held.resize(size)
+        return True
 
     def handler_started(self) -> None:
         self._in_handler = True
