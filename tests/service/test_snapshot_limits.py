@@ -50,7 +50,11 @@ def test_a_flood_of_snapshots_is_refused_and_leaves_others_open(monkeypatch):
     run(scenario, nodes=1)
 
 
-def test_a_flood_of_stored_results_fails_no_other_write():
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_flood_of_stored_results_fails_no_other_write(monkeypatch, evicts):
+    if evicts:  # as many smaller results would
+        monkeypatch.setattr("kvstore.state.sessions.LARGE_BYTES", 100 * MIB)
+
     async def scenario(world):
         kv, floors = world.kv, set()
         await world.admin(lambda admin: admin.split(2, b"m"))
@@ -67,6 +71,6 @@ def test_a_flood_of_stored_results_fails_no_other_write():
                 assert await kv.incr(key) == number
 
         await asyncio.gather(*[count(key) for key in "acd"], *[flood() for _ in range(16)])
-        assert max(floors) > 0
+        assert (max(floors) > 0) is evicts
 
     run(scenario, nodes=3)
