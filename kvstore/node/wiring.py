@@ -62,7 +62,7 @@ class NodeEvents:
 
 def limit_stores(stores: NodeStores, memory: Memory) -> None:
     stores.log.limit_memory(cache_bytes=memory.log_cache_bytes, journal_bytes=memory.journal_bytes_max)
-    stores.state.limit_memory(cache_bytes=memory.record_cache_bytes)
+    stores.state.limit_memory(cache_bytes=memory.record_cache_bytes, page_bytes=memory.table_bytes_max)
     limit_overlays(stores.state, memory.overlay_cache_bytes)
 
 

@@ -42,7 +42,8 @@ from kvstore.storage.state.long_keys import HEAD_BYTES, locate
 from kvstore.storage.state.memtable import MemTable
 
 SETTLED_AT_ONCE = 4_096
-"""Keys settled per transaction: 16 MiB of dirty pages if no two share a page."""
+"""Keys settled per transaction, unless the node's memory allows fewer."""
+SCATTERED_KEY_BYTES = 12 * KIB  # of dirty pages, if no two keys share one: its own, its inventory block's and a split
 PART_BYTES = 64 * KIB  # a run is stored and read in parts of this size
 IN_PLACE_BYTES = 2 * KIB  # larger records get their own pages anyway, so they bypass the run
 

@@ -54,7 +54,7 @@ from kvstore.storage.protocol import (
 )
 from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
-from kvstore.storage.state.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
+from kvstore.storage.state.flush_job import SCATTERED_KEY_BYTES, SETTLED_AT_ONCE, FlushJob, has_run, settle
 from kvstore.storage.state.interval_counts import IntervalCounts
 from kvstore.storage.state.jobs import (
     DestroyJob,
@@ -360,8 +360,10 @@ class EnvStateStore(ABC):
     def table_bytes(self) -> int:
         return self._tables.size_bytes
 
-    def limit_memory(self, *, cache_bytes: int) -> None:
+    def limit_memory(self, *, cache_bytes: int, page_bytes: int = sys.maxsize) -> None:
+        """`page_bytes`: for the pages that one transaction changes, which LMDB keeps allocated."""
         self._cache.bytes_max = cache_bytes
+        self._settled_at_once = min(self._settled_at_once, max(1, page_bytes // SCATTERED_KEY_BYTES))
 
     @property
     def cached_bytes(self) -> int:
