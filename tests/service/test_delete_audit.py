@@ -42,11 +42,12 @@ async def test_every_route_leaves_one_line_whichever_node_receives_it(tmp_path):
         await kv.txn([], then=[DeleteRange(0, b"e/", b"e0")], otherwise=[DeleteRange(0, b"x", b"y")])
         assert await api.status("root", "PATCH", "/v1/tokens/reader", json={"expires_seconds": 60}) == 200
     counted = [one for one in lines(log, "principal", "keyspace", "start", "end", "deleted", "address") if one[4]]
+    counted.sort(key=lambda one: one[2])  # each node writes from a thread of its own
     assert counted == [
         (who, "default", f"{prefix}/", f"{prefix}0", 3, "127.0.0.1")
         for who, prefix in zip(("prefix", "root", "writer", "admin", "writer"), "abcde", strict=True)
     ]
-    update = json.loads(log.read_text().splitlines()[-1])
+    (update,) = [json.loads(line) for line in log.read_text().splitlines() if "PATCH" in line]
     assert (update["action"], update["name"], update["outcome"]) == ("PATCH /v1/tokens/{name}", "reader", "OK")
 
 
