@@ -147,7 +147,7 @@ async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
         await until(lambda: cluster.nodes["n1"].admin.status()["isolated"])
         status = (await asyncio.to_thread(ctl, "status")).output
     assert "hearing none of their peers: n1\n" in status
-    assert "healthy" not in status
+    assert " healthy" not in status  # its own record may already say "unhealthy"
     assert output.startswith("2 of 3 nodes alive")
     assert "no quorum" not in output
 
