@@ -225,3 +225,10 @@ async def test_a_batch_keeps_no_result_while_its_other_requests_are_retried():
     service, batcher = Service(respond), Batcher()
     await asyncio.gather(*map(put, KEYS))
     assert [len(one["keys"]) for one in service.calls] == list(range(len(KEYS), 0, -1))
+
+
+@simulated
+async def test_a_bug_in_converting_a_result_reaches_its_caller():
+    future = Batcher().write(Service().call(), Put(0, b"k", b""), lambda call, result: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        await asyncio.wait_for(future, 60)

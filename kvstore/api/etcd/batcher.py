@@ -345,12 +345,12 @@ def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool
     for request, result in zip(requests, results, strict=True):
         if type(result) is not Failure:
             receiver, finish = request.receiver, request.finish
-            request.receiver = _ANSWERED  # a future keeps its result, and the batch may last for seconds
             if not receiver.done():
                 try:
                     receiver.set_result(result if finish is None else finish(request.call, result))
                 except RpcError as error:
                     receiver.set_exception(error)
+            request.receiver = _ANSWERED  # a future keeps its result, and the batch may last for seconds
         elif not result.definite:
             request.fail(rpc_error(Timeout(result.message)))
         elif may_retry and type(error_of_failure(result)) in _TEMPORARY:
