@@ -57,6 +57,7 @@ class LeaderState:
         "sleep_round",
         "timeout_now_sent",
         "transfer_target",
+        "transfer_timeouts",
         "uncommitted",
         "uncommitted_bytes",
         "unneeded",
@@ -76,6 +77,7 @@ class LeaderState:
         self.beat_due = False  # send heartbeats with the next Ready; initially the first append suffices
         self.beat_round = 0  # latest round at the last heartbeat interval, sent or skipped
         self.transfer_target = NO_REPLICA
+        self.transfer_timeouts = 0  # election timeouts that the transfer may still take
         self.timeout_now_sent = False  # disables the lease for this term: the target may win at any time
         self.uncommitted: deque[tuple[int, int]] = deque()  # (last index of a batch, its payload bytes)
         self.uncommitted_bytes = 0

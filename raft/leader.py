@@ -221,9 +221,9 @@ def tick_leader(core: Core) -> None:
         if config.check_quorum and not core.tracker.quorum_active():
             core.become_follower(core.term, NO_REPLICA)
             return
+        if lead.transfer_target != NO_REPLICA:
+            _age_transfer(core)
         core.tracker.reset_active()
-        # The transfer exceeded one election timeout: accept proposals again (thesis, 3.10).
-        lead.transfer_target = NO_REPLICA
     if core.heartbeat_elapsed >= config.heartbeat_ticks:
         core.heartbeat_elapsed = 0
         lead.beat_due = lead.beat_due or not _spares_beat(core)
@@ -468,7 +468,7 @@ def lease_valid(core: Core, now_ms: int) -> bool:
 # -- hand over
 
 
-def start_transfer(core: Core, to_id: int) -> None:
+def start_transfer(core: Core, to_id: int, timeouts: int) -> None:
     """Raises StepRefused when that replica cannot lead."""
     lead = leading(core)
     progress = core.tracker.progress.get(to_id)
@@ -479,12 +479,21 @@ def start_transfer(core: Core, to_id: int) -> None:
         return
     if to_id == lead.transfer_target:
         return
-    lead.transfer_target = to_id
+    lead.transfer_target, lead.transfer_timeouts = to_id, timeouts
     lead.end_deferral()
     core.election_elapsed = 0  # starts the transfer timeout
     lead.send_due = True
     if not maybe_finish_transfer(core, to_id, progress):
         progress.append_due = True  # find out what the target lacks
+
+
+def _age_transfer(core: Core) -> None:
+    """An election timeout has passed. Accept proposals again (thesis, 3.10), unless the target gets more time."""
+    lead = leading(core)
+    target = core.tracker.progress[lead.transfer_target]
+    lead.transfer_timeouts -= 1
+    if lead.transfer_timeouts <= 0 or not target.is_active or target.match == core.log.last_index:
+        lead.transfer_target = NO_REPLICA
 
 
 def maybe_finish_transfer(core: Core, peer_id: int, progress: Progress) -> bool:

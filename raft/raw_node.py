@@ -227,12 +227,16 @@ class RawNode:
         assert bytes_max > 0
         self._core.tracker.limit_inflight(min(bytes_max, self._core.config.inflight_bytes_max))
 
-    def transfer_leader(self, to_id: int) -> None:
-        """Transfer leadership. Raises NotLeader, or StepRefused if `to_id` is not a voter."""
+    def transfer_leader(self, to_id: int, *, timeouts: int = 1) -> None:
+        """Transfer leadership. Raises NotLeader, or StepRefused if `to_id` is not a voter.
+
+        Proposals are refused meanwhile. The attempt ends after an election timeout, or after up to `timeouts` of them
+        while the target responds and still lacks entries.
+        """
         core = self._core
         if core.leading is None:
             raise NotLeader(core.leader_id)
-        leader.start_transfer(core, to_id)
+        leader.start_transfer(core, to_id, timeouts)
         hibernation.wake(core)
 
     def campaign(self) -> bool:

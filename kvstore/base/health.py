@@ -28,6 +28,7 @@ class Ailment(StrEnum):
     CLOCK = "clock"
     UNREACHABLE = "unreachable"
     DROPOUTS = "dropouts"
+    SLOW_LINK = "slow_link"
 
 
 STALLS = frozenset({Ailment.SLOW_LOG, Ailment.SLOW_FLUSH})
@@ -102,6 +103,7 @@ class Vitals(msgspec.Struct, array_like=True, frozen=True):
     dropouts: _Count = 0  # of the receiver, as the sender saw them
     probation_ms: _Count = 0  # what remains of the receiver's probation for those
     acute: _Texts = ()  # the ailments for which it gives up leaders now; a stall stays in `ailments` after its end
+    round_trip_ms: _Count = 0  # to most other hosts, or a slow one of the last minutes; 0 = not measured
 
     @property
     def severity(self) -> Severity:

@@ -8,7 +8,7 @@ Read core.py and driver.py first; kvstore/replica covers a single group. The oth
     elections     campaigns, hibernation, liveness
     messages      outbox, peer_set, commit_piggyback, version_evidence
     storage       flush, defrag, backup, backup_source, hashes
-    faults        fail_stop, rollback; health, with probation and abdication
+    faults        fail_stop, rollback; health, with probation, round_trips and abdication
     metrics       gauges
 
 Invariant: an iteration is synchronous; nothing awaits in the middle of a state change.

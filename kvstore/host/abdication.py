@@ -2,9 +2,10 @@
 
 If all nodes are unwell, transfers only cause churn. So a successor must be healthier by its own vitals, and must have
 persisted what the leader had a second ago. That also covers a peer that has not yet noticed its own slow disk.
+Behind slow links no peer has, so the leader instead holds writes back until the successor has caught up.
 
 Invariant: no leadership goes to a node with damage, which would have to pass it on again.
-Invariant: a transfer blocks writes for up to an election timeout, so the pause between a group's attempts grows.
+Invariant: a transfer blocks writes, so the pause between a group's attempts grows.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from kvstore.replica.replica import Replica
 
 PAUSE_MS_MIN = 2_000
 PAUSE_MS_MAX = 64_000
-SLOWER_FLUSH = 4  # under heavy load all flushes are long, so one counts as slow only beside a quarter of its duration
+SLOWER = 4  # under heavy load all flushes and round trips are long, so one counts as slow only beside a quarter of it
+SLOW_LINK_TIMEOUTS = 30  # election timeouts that a transfer may take
 _HEALTHY = Vitals()  # stands for a release that sends none
 
 
@@ -37,12 +39,15 @@ class Abdication:
         self._marks = {one.group: (one.raw.term, one.raw.last_index) for one in self._leaders()} if unwell else {}
         self._attempts = {group: one for group, one in self._attempts.items() if group in self._marks}
 
-    def hand_over(self, now_ms: int, ailments: Collection[str], flush_ms: int) -> bool:
-        """Return whether any transfer has started. `flush_ms`: as in `Vitals`."""
-        leaders = self._leaders()
+    def hand_over(self, now_ms: int, own: Vitals) -> bool:
+        """Return whether any transfer has started."""
+        leaders, ailments = self._leaders(), own.acute
         behind = {node for leader in leaders for node in self._nodes_behind(leader)}
         peers = {node for leader in leaders for node in leader.node_of.values()}
-        unfit = behind | {node for node in peers if not self._may_succeed(node, ailments, flush_ms)}
+        unfit = {node for node in peers if not self._may_succeed(node, own)}
+        timeouts = SLOW_LINK_TIMEOUTS if Ailment.SLOW_LINK in ailments else 1
+        if timeouts == 1:
+            unfit |= behind
         handed = False
         for leader in leaders:
             raw = leader.raw
@@ -53,7 +58,8 @@ class Abdication:
                 continue  # host/repair tries its followers in turn
             if Ailment.SLOW_LOG in ailments and not raw.has_quorum_without(self._unable_to_persist(leader, behind)):
                 continue  # nothing can be written whoever leads, and this leader still serves reads
-            if leader.transfer_away(but=[peer for peer in raw.voter_peers if leader.node_of.get(peer, "") in unfit]):
+            but = [peer for peer in raw.voter_peers if leader.node_of.get(peer, "") in unfit]
+            if leader.transfer_away(but=but, timeouts=timeouts):
                 pause_ms = min(2 * pause_ms, PAUSE_MS_MAX) if term == raw.term else PAUSE_MS_MIN
                 self._attempts[leader.group] = raw.term, pause_ms, now_ms + pause_ms
                 self._core.mark(leader)
@@ -69,13 +75,11 @@ class Abdication:
         if Ailment.SLOW_LOG in theirs.acute and not leader.raw.has_quorum_without([target, *absent]):
             return False
         others = {leader.node_of.get(peer, "") for peer in leader.raw.voter_peers if peer != target}
-        return _is_fitter(own, theirs.acute, theirs.flush_ms) or any(
-            self._may_succeed(node, theirs.acute, theirs.flush_ms) for node in others.difference(theirs.missing)
-        )
+        return _is_fitter(own, theirs) or any(self._may_succeed(node, theirs) for node in others - {*theirs.missing})
 
-    def _may_succeed(self, node: str, ailments: Collection[str], flush_ms: int) -> bool:
+    def _may_succeed(self, node: str, sick: Vitals) -> bool:
         vitals = self._core.environment.health.peers.get(node, _HEALTHY)
-        return self._core.liveness.is_alive(node) and _is_fitter(vitals, ailments, flush_ms)
+        return self._core.liveness.is_alive(node) and _is_fitter(vitals, sick)
 
     def _nodes_behind(self, leader: Replica) -> Iterator[str]:
         """Nodes of the voters that have not persisted what the leader had at the last check."""
@@ -89,7 +93,9 @@ class Abdication:
         return [leader.replica_id, *absent, *(peer for peer, node in leader.node_of.items() if node in behind)]
 
 
-def _is_fitter(vitals: Vitals, ailments: Collection[str], flush_ms: int) -> bool:
-    """Whether a node with these vitals may take over from one with these ailments."""
-    flushes_alike = Ailment.SLOW_FLUSH in ailments and SLOWER_FLUSH * vitals.flush_ms > flush_ms
-    return vitals.severity < severity_of(ailments) and not flushes_alike and Ailment.DAMAGE not in vitals.ailments
+def _is_fitter(vitals: Vitals, sick: Vitals) -> bool:
+    """Whether a node with the first vitals may take over from one with the second."""
+    flushes_alike = Ailment.SLOW_FLUSH in sick.acute and SLOWER * vitals.flush_ms > sick.flush_ms
+    links_alike = sick.acute == (Ailment.SLOW_LINK,) and SLOWER * vitals.round_trip_ms > sick.round_trip_ms
+    is_better = vitals.severity < severity_of(sick.acute) and not (flushes_alike or links_alike)
+    return is_better and Ailment.DAMAGE not in vitals.ailments

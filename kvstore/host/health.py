@@ -18,10 +18,11 @@ from msgspec.structs import replace
 from kvstore.base.damage import Repair
 from kvstore.base.health import NAMED_PEERS_MAX, STALLS, Ailment, HealthRecord, Reason, Severity, Vitals
 from kvstore.base.pool import BULK
-from kvstore.host.abdication import SLOWER_FLUSH, Abdication
+from kvstore.host.abdication import SLOWER, Abdication
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
 from kvstore.host.probation import PeerAbsences, Probation
+from kvstore.host.round_trips import RoundTrips
 from kvstore.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -30,7 +31,9 @@ CHECK_MS = 1_000
 SLOW_LOG_MS = 2_000  # a write may wait for two commits, so its peers get CHECK_MS for the same entry
 SLOW_FLUSH_MS = 5_000  # if the peers' flushes are much faster
 STUCK_FLUSH_MS = 60_000  # whatever the peers' flushes take
-STALL_KEPT_MS = 10_000  # a slow disk stays in the record for this long, since it is idle between its writes
+SLOW_LINK_MS_MIN = 500  # or half the election timeout, which operators raise for distant nodes
+KEPT_MS = dict.fromkeys(STALLS, 10_000) | {Ailment.SLOW_LINK: 60_000}
+"""These show only under load, so they stay in the record for a while. Links may idle until the node leads again."""
 CLOCK_CHECKS = 3  # when all clocks are set at once, the peers' new times take up to two checks to arrive
 UNREACHABLE_CHECKS = 3  # peers notice a death, or connect to a new process, at slightly different times
 DROPOUTS_MIN = 2  # a single one only delays the return of leaders
@@ -52,6 +55,7 @@ class HealthMonitor:
         self._abdication = Abdication(core)
         self._absences = PeerAbsences()
         self._probation = Probation()
+        self._round_trips = RoundTrips(slow_ms=max(SLOW_LINK_MS_MIN, core.environment.config.election_ms // 2))
         self._arrived_ms: dict[str, int] = {}  # of each peer's vitals
         self._check_at_ms = 0
         self.is_stopping = False
@@ -61,7 +65,7 @@ class HealthMonitor:
         self._clock_checks = 0  # in a row at which the clock was off
         self._unreachable_checks: Counter[str] = Counter()  # likewise, by peer
         self._alone_checks = 0  # likewise, at which it heard no peer
-        self._stalls: dict[Ailment, tuple[str, int]] = {}  # the last text of each, and until when it is kept
+        self._kept: dict[Ailment, tuple[str, int]] = {}  # the last text of each in KEPT_MS, and until when
         self._found: dict[Ailment, str] = {}  # the reasons as of the last check, without drop-outs
         self._acute: tuple[str, ...] = ()  # see `Vitals.acute`
 
@@ -99,6 +103,7 @@ class HealthMonitor:
         self._health.peers[node], self._arrived_ms[node] = vitals, now_ms
         if vitals.echo_ms and (round_trip_ms := now_ms - vitals.echo_ms) >= 0:
             self._core.liveness.on_round_trip(node, round_trip_ms)
+            self._round_trips.on_measured(node, round_trip_ms)
             if round_trip_ms <= ROUND_TRIP_MS_MAX:
                 self._environment.cluster_time.on_measured(node, vitals.host, vitals.wall_ms + round_trip_ms // 2)
         if vitals.probation_ms and not self._health.record.probation_ms:
@@ -119,8 +124,7 @@ class HealthMonitor:
 
     def has_seen_drop_out(self, node: str) -> bool:
         """Whether the peer is on probation by this node's own count, which it may not have learned yet."""
-        seen = self._absences.dropouts.get(node)
-        return seen is not None and seen.left_ms(self._environment.clock.boot_ms()) > 0
+        return self._absences.is_suspect(node, self._environment.clock.boot_ms())
 
     def would_undo_transfer(self, leader: Replica, target: int) -> bool:
         """Whether that voter's node would pass the group's leadership on at its next check."""
@@ -140,11 +144,12 @@ class HealthMonitor:
             Ailment.DAMAGE: self._damage(),
             Ailment.CLOCK: self._wrong_clock(),
             Ailment.UNREACHABLE: self._cut_links(),
+            Ailment.SLOW_LINK: self._slow_links(now_ms),
         }
         acute = {kind: text for kind, text in checked.items() if text}
-        self._stalls |= {kind: (text, now_ms + STALL_KEPT_MS) for kind, text in acute.items() if kind in STALLS}
-        self._stalls = {kind: kept for kind, kept in self._stalls.items() if now_ms < kept[1]}
-        found = {kind: text for kind, (text, _) in self._stalls.items()} | acute
+        self._kept |= {kind: (text, now_ms + KEPT_MS[kind]) for kind, text in acute.items() if kind in KEPT_MS}
+        self._kept = {kind: kept for kind, kept in self._kept.items() if now_ms < kept[1]}
+        found = {kind: text for kind, (text, _) in self._kept.items()} | acute
         if found and not self._found:
             self._probation.on_failure(now_ms)
         elif found:
@@ -159,7 +164,7 @@ class HealthMonitor:
         self._abdication.mark(unwell=bool(self._health.record.reasons) or log_ms > CHECK_MS)
 
     def _hand_over(self, now_ms: int, ailments: dict[Ailment, str]) -> bool:
-        return self._abdication.hand_over(now_ms, ailments, self._flushing_ms)
+        return self._abdication.hand_over(now_ms, replace(self._own_vitals(), acute=tuple(ailments)))
 
     def _slow_log(self, wait_ms: float) -> str:
         was_slow, self._log_was_slow = self._log_was_slow, wait_ms > CHECK_MS
@@ -169,7 +174,7 @@ class HealthMonitor:
 
     def _slow_flush(self) -> str:
         usual_ms = median_low([one.flush_ms for one in self._health.peers.values()] or [STUCK_FLUSH_MS])
-        if self._flushing_ms < min(max(SLOW_FLUSH_MS, SLOWER_FLUSH * usual_ms), STUCK_FLUSH_MS):
+        if self._flushing_ms < min(max(SLOW_FLUSH_MS, SLOWER * usual_ms), STUCK_FLUSH_MS):
             return ""
         return f"a flush of the state file has waited {self._flushing_ms / 1_000:.0f} s for its disk"
 
@@ -191,6 +196,14 @@ class HealthMonitor:
         nodes = [node for node, checks in self._unreachable_checks.items() if checks >= UNREACHABLE_CHECKS]
         names = ", ".join(sorted(map(self._environment.name_of, nodes)))
         return f"it cannot reach {names}, although other nodes can" if names else ""
+
+    def _slow_links(self, now_ms: int) -> str:
+        own, host = self._round_trips, self._environment.config.labels.get("host", "")
+        peers = {node: one for node, one in self._health.peers.items() if not host or one.host != host}
+        own.check(now_ms, {node: one.host or node for node, one in peers.items()})
+        if not own.is_slow or not any(0 < SLOWER * one.round_trip_ms <= own.now_ms for one in peers.values()):
+            return ""
+        return f"its round trips to its peers took {own.now_ms / 1_000:.1f} s, much longer than theirs"
 
     def _is_alone(self) -> bool:
         return len(self._absences.missing) > 1 and not self._absences.present
@@ -229,6 +242,7 @@ class HealthMonitor:
             recovering=record.severity == Severity.RECOVERING,
             stopping=self.is_stopping,
             flush_ms=max(self._flushing_ms, self._flushed_ms),
+            round_trip_ms=self._round_trips.recent_ms,
         )
 
     def _send_vitals(self, now_ms: int) -> None:

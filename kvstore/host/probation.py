@@ -44,6 +44,12 @@ class PeerAbsences:
         self._left_at_ms: dict[str, int] = {}  # of the peers that vanished without notice
         self._cut_off_at_ms = -1  # when this node last lacked a majority
 
+    def is_suspect(self, node: str, now_ms: int) -> bool:
+        """Whether the peer is on probation, or will be once it is seen again. Others may hear it a moment sooner."""
+        dropouts = self.dropouts.get(node)
+        has_vanished = self._left_at_ms.get(node, -1) > self._cut_off_at_ms
+        return has_vanished or (dropouts is not None and dropouts.left_ms(now_ms) > 0)
+
     def look(
         self, now_ms: int, peers: Collection[str], is_alive: Callable[[str], bool], is_stopping: Callable[[str], bool]
     ) -> bool:

@@ -589,10 +589,10 @@ class Replica:
         self.reads.refuse_all(Code.UNAVAILABLE, message)
         self.bulk_reads.refuse_all(Code.UNAVAILABLE, message)
 
-    def transfer_away(self, *, but: Collection[int] = ()) -> int:
+    def transfer_away(self, *, but: Collection[int] = (), timeouts: int = 1) -> int:
         """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
         none. Other hosts come first: the nodes of this one probably share its shutdown or its disk. Healthier nodes
-        come next."""
+        come next. `timeouts`: as in `RawNode.transfer_leader`."""
         if self.raw.role != _LEADER or not self.runs_raft:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
@@ -605,7 +605,7 @@ class Replica:
             return 0
         target = max(peers)[-1]
         try:
-            self.raw.transfer_leader(target)
+            self.raw.transfer_leader(target, timeouts=timeouts)
         except RaftError:
             return 0
         return target

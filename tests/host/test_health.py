@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.host import flush as flush_module
-from kvstore.host.health import STALL_KEPT_MS
+from kvstore.host.health import KEPT_MS
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica import environment as environment_module
 from kvstore.wire.stream import Results
@@ -105,7 +105,7 @@ def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: floa
             assert not any(node.environment.health.record.is_stalled for node in world.others(sick))
 
             disks.take(QUICK_SECONDS, [sick])
-            await asyncio.sleep(seconds + STALL_KEPT_MS / 1_000 + 2.0)
+            await asyncio.sleep(seconds + KEPT_MS["slow_log"] / 1_000 + 2.0)
             assert not sick.environment.health.record.is_stalled
             await give_all(world, sick)
             assert refusals(await write(world, 5.0)) == []

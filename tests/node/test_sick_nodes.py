@@ -1,6 +1,7 @@
 """Whole simulated nodes that are up but unwell: who leads, who serves, and what the cluster says about itself."""
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import inspect
@@ -12,9 +13,10 @@ import pytest
 from jepsen.sim import swarm, sync_client
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import VirtualLoop
-from kvstore.base.errors import Conflict, NotFound, Unavailable
+from kvstore.base.errors import Conflict, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.host.driver import HostDriver
+from kvstore.host.health import HealthMonitor
 from kvstore.operations import Get, Put, encode
 from kvstore.placement.driver import PlacementDriver
 from kvstore.testing.polling import until
@@ -82,6 +84,11 @@ class Nodes:
 
     async def create(self, keyspace, through):
         await self.on(through, lambda node: node.admin.keyspaces.create(keyspace, None))
+
+    def delay_output(self, seconds_of):
+        """`seconds_of` gives the present delay for a node's name."""
+        raft, names = self.cluster.network.raft, {self.cluster.end_of(name): name for name in self.names}
+        raft.latency = lambda source, target: 0.001 + (seconds_of(names[source]) if source in names else 0)
 
     def stall_state(self, name):
         self[name].host.environment.state_store.write_frozen = lambda *_, **__: None
@@ -300,6 +307,64 @@ async def test_a_distant_leader_gets_the_whole_election_timeout(nodes):
     assert terms(nodes) == before
 
 
+async def write_steadily(nodes, name):
+    while True:
+        with contextlib.suppress(KVError):
+            await nodes.put(name, timeout_ms=50)
+        await asyncio.sleep(0.1)
+
+
+def slow_down_gradually(nodes, seconds, is_slow):
+    """As a queue fills. A sudden delay would look like silence."""
+    began, now = asyncio.get_running_loop().time(), asyncio.get_running_loop().time
+    nodes.delay_output(lambda name: min(seconds, (now() - began) / 2) if is_slow(name) else 0)
+
+
+@pytest.mark.parametrize("seconds", [0.6, 3])
+@simulated_nodes()
+async def test_a_leader_whose_output_is_slow_gives_way(nodes, seconds):
+    sick = nodes.leader()
+    writer = asyncio.create_task(write_steadily(nodes, sick))
+    slow_down_gradually(nodes, seconds, lambda name: name == sick)
+    await until(lambda: nodes.ailments(sick), seconds=8)
+    await until(lambda: not nodes.led_by(sick), seconds=10)
+    writer.cancel()
+    await asyncio.sleep(20)
+    assert (nodes.ailments(sick), nodes.led_by(sick)) == (["slow_link"], [])
+    for name in nodes.but(sick):
+        assert (nodes.health(name)["state"], await nodes.ready(name)) == ("healthy", True)
+    nodes.delay_output(lambda name: 0)
+    await until(lambda: nodes.health(sick)["state"] == "healthy", seconds=80)
+
+
+@simulated_nodes()
+async def test_nothing_moves_if_all_links_are_slow(nodes):
+    before = terms(nodes)
+    slow_down_gradually(nodes, 0.4, lambda name: True)
+    for _ in range(20):
+        await asyncio.sleep(1)
+        assert [nodes.health(name)["state"] for name in nodes.names] == ["healthy"] * 3
+    assert terms(nodes) == before
+
+
+@simulated_nodes()
+async def test_each_node_is_tried_once_if_any_leader_fills_its_links(nodes):
+    await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
+    before = terms(nodes)
+    nodes.delay_output(lambda name: 0.6 * nodes[name].host.leads(DEFAULT_SHARD))
+    await asyncio.sleep(200)
+    assert terms(nodes) == before + 2
+    assert [nodes.health(name)["state"] for name in nodes.names] == ["healthy"] * 3
+
+
+@simulated_nodes()
+async def test_one_slow_link_makes_no_node_unhealthy(nodes):
+    nodes.cluster.network.raft.slow_down("test", [(nodes.cluster.end_of("n1"), nodes.cluster.end_of("n2"))], 0.9)
+    for _ in range(20):
+        await asyncio.sleep(1)
+        assert [nodes.ailments(name) for name in nodes.names] == [[]] * 3
+
+
 @simulated_nodes()
 async def test_a_node_that_hears_nobody_says_so_until_it_hears_a_peer(nodes):
     heal = nodes.cut("n1", "n2", "n3")
@@ -342,6 +407,22 @@ async def test_a_node_that_keeps_dropping_out_waits_longer_each_time(nodes, faul
         await until(lambda: nodes.led_by(victim), seconds=60)
         waits.append(loop.time() - began)
     assert all(wait >= least for wait, least in zip(waits, (5, 10, 20, 40), strict=True)), waits
+
+
+@simulated_nodes()
+async def test_a_node_gets_no_leaders_before_the_driver_has_seen_it_return(nodes, monkeypatch):
+    """Its reports and gossip can arrive before its Raft connection to the driver's node is open again."""
+    driver = nodes.leader(META_SHARD)
+    victim = nodes.but(driver)[0]
+    end = nodes.cluster.end_of(victim)
+    nodes.cluster.pause(victim)
+    await asyncio.sleep(8)
+    nodes.cluster.network.raft.partition([nodes.cluster.end_of(driver)], [end])
+    monkeypatch.setattr(HealthMonitor, "on_vitals", lambda *_: None)  # which would tell it of its probation
+    nodes.cluster.resume(victim)
+    for _ in range(20):
+        await asyncio.sleep(0.1)
+        assert not nodes[driver].admin.placement.placement_service.driver.view.may_lead(end)
 
 
 @simulated_nodes()

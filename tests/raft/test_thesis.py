@@ -65,6 +65,22 @@ def test_a_transfer_is_given_up_after_an_election_timeout() -> None:
     leader.node.propose(b"x")
 
 
+@pytest.mark.parametrize(("target_does", "timeouts"), [("lags", 5), ("nothing", 3), ("catches up", 1)])
+def test_a_patient_transfer_lasts_while_the_target_is_catching_up(target_does: str, timeouts: int) -> None:
+    leader = Lone()
+    leader.lead_with_commit()
+    leader.node.propose(b"x")
+    leader.drain()
+    leader.node.transfer_leader(2, timeouts=5)
+    for _ in range(timeouts):
+        assert leader.node.status().transfer_target == 2
+        leader.acknowledge(3)
+        if target_does != "nothing":
+            leader.acknowledge(2, leader.node.last_index - (target_does == "lags"))
+        leader.tick(10)
+    leader.node.propose(b"y")
+
+
 @pytest.mark.parametrize("target", [4, 9])
 def test_only_voters_can_take_over(target: int) -> None:
     """3.10: and nothing has changed after the refusal."""

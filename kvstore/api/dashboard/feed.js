@@ -128,7 +128,7 @@ const findingsOf = (node) => node.disk?.findings ?? [];
 const unrepaired = (node) => findingsOf(node).filter((one) => !one.repaired_ms);
 
 const reasonsOf = (node) => node.health?.reasons ?? [];
-const AILMENTS = { clock: "clock off", unreachable: "link cut", dropouts: "unsteady" };
+const AILMENTS = { clock: "clock off", unreachable: "link cut", dropouts: "unsteady", slow_link: "link slow" };
 
 function stateOf(node) {
   if (node.replacing) return { text: "replacing", level: "warning", up: false };
