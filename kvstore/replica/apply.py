@@ -149,6 +149,8 @@ class Applier:
                 replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
         replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms, state.corrected.stamp)
+        if not replica.stamps.is_bounded:
+            replica.confirm_stamp()
         environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
         if timers.changed or timers.measured:

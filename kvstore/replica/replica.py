@@ -411,6 +411,10 @@ class Replica:
         wall_ms = time.corrected(environment.clock.wall_ms(), boot_ms) if stamps.is_bounded else time.for_first_stamp()
         return stamps.peek(wall_ms + self._time_offset_ms(wall_ms), boot_ms)
 
+    def confirm_stamp(self) -> None:
+        wall_ms = self.environment.cluster_time.for_first_stamp()
+        self.stamps.confirm(wall_ms + self._time_offset_ms(wall_ms), self.environment.clock.boot_ms())
+
     def _time_offset_ms(self, wall_ms: int) -> int:
         time, state = self.environment.cluster_time, self.state
         adopted = state.corrected.corrections if state is not None and state.stamp else time.corrections

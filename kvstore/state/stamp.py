@@ -6,7 +6,7 @@ times are arguments, in milliseconds.
 
 The upper bound needs a *trusted* timestamp, whose creation time is known. Local ones qualify. Another leader's may be
 applied long after creation, as during replay, and would then hold the clock far back. It is trusted only if it and an
-earlier one arrived as far apart as they were created.
+earlier one arrived as far apart as they were created, or if the wall clock says that it is new.
 
 Invariant: `next` is never below an applied timestamp, or one that it issued and that may still be applied.
 Invariant: a timestamp exceeds an earlier trusted one by at most twice the real time between them, unless the
@@ -96,6 +96,13 @@ class StampClock:
             self._applied = _Anchor(stamp, 2 * stamp, boot_ms)
             if probe is None or boot_ms - probe.boot_ms >= PROOF_MS:
                 self._prove(self._applied)
+
+    def confirm(self, wall_ms: int, boot_ms: int) -> None:
+        """Trust the last applied timestamp if the clock agrees with it. An idle shard brings no second one as proof,
+        and its next leader would follow any later jump of the clocks."""
+        stamp = self._applied.stamp
+        if abs(wall_ms - stamp) <= JUMP_MS:
+            self._trusted = _Anchor(stamp, 2 * stamp, boot_ms - max(0, wall_ms - stamp))
 
     def peek(self, wall_ms: int, boot_ms: int) -> int:
         """The value `next` would return now. A client without a timestamp can base issued_at on it."""

@@ -7,12 +7,13 @@ import orjson
 import pytest
 
 from kvstore.base.clock import SystemClock
+from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, WARNING
 from kvstore.recipes import Queue
 from kvstore.testing.polling import eventually
 from tests.api.sample_cluster import SampleCluster
-from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
+from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.test_doctor import evidence
 from tests.cli.test_rewind import moment
 
@@ -64,6 +65,10 @@ def reported(ctl):
     return [one["what"] for one in found if one["check"] == "store_time"]
 
 
+async def all_replicas_know_the_time(cluster):
+    return all(node.host.core.replicas[DEFAULT_SHARD].stamps.is_bounded for node in cluster.nodes.values())
+
+
 def assert_time_is_right(cluster):
     ctl = Kvctl(endpoints_of(cluster))
     ctl("put", "probe", "old")
@@ -80,6 +85,7 @@ def test_one_command_corrects_the_time(set_clocks, sign, words):
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))
         ctl("put", "brief", "value", "--ttl", "1h")
+        eventually(lambda: on_loop(cluster, all_replicas_know_the_time))  # leaders still move after the start
         set_clocks(0)
         eventually(lambda: reported(ctl) == [f"the store's time is 400d 0h {words} the nodes' clocks"])
         assert f"400d 0h {words}" in ctl("time").stdout

@@ -47,6 +47,14 @@ def test_the_next_stamp_of_a_leader(name: str, passed: int, wall: int, expected:
     assert clock.next(WALL + wall, BOOT + passed) - WALL == expected
 
 
+@pytest.mark.parametrize(("age", "expected"), [(0, 2_000), (400, 2_800), (-400, 2_000), (JUMP_MS + 1, HOUR)])
+def test_a_remote_stamp_is_trusted_if_the_clock_says_that_it_is_new(age: int, expected: int) -> None:
+    clock = StampClock(0, BOOT - 1)
+    clock.on_applied(WALL, BOOT)
+    clock.confirm(WALL + age, BOOT)
+    assert clock.next(WALL + HOUR, BOOT + 1_000) - WALL == expected
+
+
 def test_one_caller_at_a_time_does_not_slow_time_down() -> None:
     """Each stamp is given right after the last was applied. What counts is when it was made, not when applied: or
     else the time until it was applied would be lost each time, and stamps fall behind for good."""
