@@ -209,8 +209,13 @@ class Defragmenter:
         is_wanted: Callable[[_Store], bool] = lambda store: True,
     ) -> int:
         # Flushes wait for the copy. If it is larger than the memory tables, a leader may have to refuse writes.
-        if sum(map(_live_bytes, stores)) > self._host.environment.memory.table_bytes_max:
+        if sum(map(_live_bytes, stores)) <= self._host.environment.memory.table_bytes_max:
+            return await self._copy(stores, only_if_wasteful, is_wanted)
+        with self._host.health.without_new_leaders():  # or the placement driver would return them at once
             await self._host.hand_over()
+            return await self._copy(stores, only_if_wasteful, is_wanted)
+
+    async def _copy(self, stores: Sequence[_Store], only_if_wasteful: bool, is_wanted: Callable[[_Store], bool]) -> int:
         released = 0
         errors = []
         # The smaller copy may make room for the larger one.

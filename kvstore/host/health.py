@@ -9,8 +9,10 @@ Invariant: a peer counts as unreachable only while another peer hears it, so a d
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from statistics import median_low
 
 from msgspec.structs import replace
@@ -21,7 +23,7 @@ from kvstore.base.pool import BULK
 from kvstore.host.abdication import SLOWER, Abdication
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
-from kvstore.host.probation import PeerAbsences, Probation
+from kvstore.host.probation import PROBATION_MS_MIN, PeerAbsences, Probation
 from kvstore.host.round_trips import RoundTrips
 from kvstore.replica.replica import Replica
 
@@ -58,6 +60,7 @@ class HealthMonitor:
         self._round_trips = RoundTrips(slow_ms=max(SLOW_LINK_MS_MIN, core.environment.config.election_ms // 2))
         self._arrived_ms: dict[str, int] = {}  # of each peer's vitals
         self._check_at_ms = 0
+        self._rest_until_ms = 0.0  # see `without_new_leaders`
         self.is_stopping = False
         self._disk_full = False
         self._flushing_ms = self._flushed_ms = 0  # the age of the running flush, and the duration of the last one
@@ -121,6 +124,16 @@ class HealthMonitor:
         """Peers then pass no leaders to this node, and do not count its absence as a drop-out."""
         self.is_stopping = True
         self._send_vitals(self._environment.clock.boot_ms())
+
+    @contextmanager
+    def without_new_leaders(self) -> Iterator[None]:
+        """The node counts as recovering meanwhile, and for the shortest probation afterwards."""
+        self._rest_until_ms = math.inf
+        self._publish(self._environment.clock.boot_ms())
+        try:
+            yield
+        finally:
+            self._rest_until_ms = self._environment.clock.boot_ms() + PROBATION_MS_MIN
 
     def has_seen_drop_out(self, node: str) -> bool:
         """Whether the peer is on probation by this node's own count, which it may not have learned yet."""
@@ -223,7 +236,8 @@ class HealthMonitor:
         imposed_ms, dropouts = self._dropouts(now_ms)
         alone = {Ailment.UNREACHABLE: "it hears none of its peers"} if self._alone_checks >= UNREACHABLE_CHECKS else {}
         reasons = tuple([Reason(kind, text) for kind, text in (self._found | dropouts | alone).items()])
-        record = HealthRecord(reasons, max(imposed_ms, self._probation.left_ms(now_ms)))
+        rest_ms = int(min(self._rest_until_ms - now_ms, PROBATION_MS_MIN))
+        record = HealthRecord(reasons, max(imposed_ms, rest_ms, self._probation.left_ms(now_ms)))
         before, self._health.record = self._health.record, record
         for reason in reasons:
             if reason.kind not in before.ailments:

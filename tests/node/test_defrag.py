@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvstore.base.errors import DiskFull, NotFound
+from kvstore.base.errors import DiskFull, NotFound, NotLeader
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.host.defrag import Defragmenter
 from kvstore.storage.defrag import DefragJob
@@ -262,6 +262,34 @@ async def test_a_small_budget_hands_over_before_a_shorter_copy(
         node.host.environment.memory.table_bytes_max = table_bytes
         await node.admin.defrag.local.defragment()
         assert hand_over.await_count == handed
+
+
+async def test_a_node_gets_no_leaders_during_a_long_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with LocalCluster(3) as cluster:
+        node, may_end = cluster.nodes["n2"], asyncio.Event()
+        environment = node.host.environment
+
+        def may_lead() -> bool:
+            for one in cluster.nodes.values():
+                with contextlib.suppress(NotLeader):
+                    return one.admin.placement.placement_service.driver.view.may_lead(environment.node)
+            return False
+
+        async def copy(**_: object) -> int:
+            await may_end.wait()
+            return 0
+
+        await until(may_lead)
+        monkeypatch.setattr(environment.state_store, "defragment", copy)
+        monkeypatch.setattr("kvstore.host.defrag._live_bytes", lambda _: 1 << 40)
+        monkeypatch.setattr("kvstore.host.health.PROBATION_MS_MIN", 100)
+        running = asyncio.ensure_future(node.admin.defrag.local.defragment())
+        await until(lambda: not may_lead())
+        await asyncio.sleep(1.5)
+        assert (environment.health.record.describe()["state"], may_lead()) == ("recovering", False)
+        may_end.set()
+        await running
+        await until(may_lead)
 
 
 async def test_can_stop_does_not_count_on_a_defragmenting_node() -> None:

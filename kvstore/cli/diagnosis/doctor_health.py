@@ -47,7 +47,7 @@ def records(evidence: Evidence) -> Iterator[Finding]:
                 check="probation",
                 level=REMARK,
                 what=f"node {node.title} gets no leaders for another {duration_text(seconds)}",
-                why="it was unhealthy or dropped out; the wait doubles with each relapse",
+                why="it was unhealthy or dropped out, or it defragments; the wait doubles with each relapse",
                 next=[f"on {node.name}: journalctl -u kvstore -n 100  # if the cause is not known"],
             )
 
