@@ -111,6 +111,8 @@ class Flusher:
         def written() -> None:
             environment.metrics.flush_seconds.observe(environment.clock.perf() - began)
             self.in_flight = False
+            if not environment.memtable_is_full(BULK):
+                environment.crowded_bytes = 0
             self.merge_apply.on_flushed(drop)
             self._take_findings(states, changes)
             self._on_flushed(changed, changes)

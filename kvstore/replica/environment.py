@@ -21,11 +21,11 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import NodeHealth
-from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
+from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, MIB, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
-from kvstore.base.pool import BULK
+from kvstore.base.pool import BULK, SMALL
 from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
 from kvstore.replica.cluster_time import ClusterTime
@@ -35,6 +35,8 @@ from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
 
 BULK_MEMTABLE_PART = 0.875  # bulk writes stop here, which leaves the rest to small ones
+MEMTABLE_OVERSHOOT_BYTES = 16 * MIB  # a few entries that were short, but moved many deleted values to history
+SMALL_WRITE_BYTES = 512  # of a key and its history in the memory table, besides their text
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +161,7 @@ class Environment:
     large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
     inflight_bytes_max: int = 1 << 62  # of a leader's appends to one follower; follows the number of replicas
+    crowded_bytes: int = 0  # of the small writes that were admitted since the memory table had room for bulk ones
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
     _routes: RouteTable | None = field(default=None, init=False)
@@ -206,6 +209,25 @@ class Environment:
         store, part = self.state_store, BULK_MEMTABLE_PART if lane == BULK else 1
         bytes_max = self.memory.table_bytes_max
         return store.table_bytes > part * bytes_max or store.table_commands > part * MEMTABLE_COMMANDS_MAX
+
+    def admit_to_full_memtable(self, lane: int, operations: int, size: int) -> bool:
+        """For a write that finds no room for bulk work.
+
+        Invariant: small writes get their part even if other entries have overshot theirs. The effect of a delete is not
+                   known before it is applied, and followers must apply what other nodes have admitted.
+        """
+        if lane != SMALL:
+            return not self.memtable_is_full(lane)
+        store, bytes_max = self.state_store, self.memory.table_bytes_max
+        may_overshoot = (
+            self.crowded_bytes < (1 - BULK_MEMTABLE_PART) * bytes_max
+            and store.table_bytes < bytes_max + MEMTABLE_OVERSHOOT_BYTES
+            and store.table_commands <= MEMTABLE_COMMANDS_MAX
+        )
+        if self.memtable_is_full(SMALL) and not may_overshoot:
+            return False
+        self.crowded_bytes += size + operations * SMALL_WRITE_BYTES
+        return True
 
     def address_of(self, node: str | None) -> NodeAddress | None:
         return self.addresses.get(node) if node is not None else None

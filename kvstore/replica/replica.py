@@ -26,7 +26,7 @@ from kvstore.base.limits import (
     OUTCOMES_AHEAD_MAX,
     WITNESS_LOG_BYTES_MAX,
 )
-from kvstore.base.pool import RENEWAL
+from kvstore.base.pool import BULK, RENEWAL
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
@@ -311,7 +311,7 @@ class Replica:
         lane = lane_of(kind, cost, size)
         if self.proposals.backlog.keyspace != keyspace:
             self.proposals.backlog.count_towards(keyspace)
-        if (refused := self._check_capacity(frame.id, operations, work, lane)) is not None:
+        if (refused := self._check_capacity(frame, operations, work, lane)) is not None:
             if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
                 environment.metrics.proposals_dropped += count
                 environment.metrics.keyspace_shed[keyspace] += cost
@@ -347,17 +347,18 @@ class Replica:
             self.maintainer.stage(state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
 
-    def _check_capacity(self, frame_id: int, operations: Sequence[Mutation], work: int, lane: int) -> Refused | None:
+    def _check_capacity(self, frame: Mutate, operations: Sequence[Mutation], work: int, lane: int) -> Refused | None:
         environment = self.environment
         if work > FRAME_COST_MAX and len(operations) > 1:
-            return refusal(frame_id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
+            return refusal(frame.id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
         if environment.disk_full and (error := traits.over_limit(operations, traits.adds_data, DiskFull())):
-            return refusal(frame_id, error.code, error.message)
-        if lane < RENEWAL and environment.memtable_is_full(lane):
-            return refusal(frame_id, Code.OVERLOADED, "too many writes are waiting to be flushed")
+            return refusal(frame.id, error.code, error.message)
         if not self.proposals.backlog.admits(lane):
             self.proposals.backlog.count_refusal()
-            return refusal(frame_id, Code.OVERLOADED, "too many writes are queued")
+            return refusal(frame.id, Code.OVERLOADED, "too many writes are queued")
+        crowded = lane < RENEWAL and environment.memtable_is_full(BULK)
+        if crowded and not environment.admit_to_full_memtable(lane, len(operations), len(frame.operations)):
+            return refusal(frame.id, Code.OVERLOADED, "too many writes are waiting to be flushed")
         return None
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:

@@ -107,8 +107,9 @@ async def test_bulk_writes_stop_before_the_memory_table_is_full_and_renewals_nev
         leader.environment.memory.table_bytes_max = used + 10_000
         assert is_shed(leader.mutate(batch()))
         assert isinstance(await leader.put(b"k", b"v"), Results)
-        leader.environment.memory.table_bytes_max = used // 2
-        assert is_shed(leader.put(b"k", b"v"))
+        leader.environment.memory.table_bytes_max = used // 2  # as if a delete had overshot
+        shed = [is_shed(leader.put(b"k", bytes(4_000))) for _ in range(40)]
+        assert (any(shed[:10]), shed[-1]) == (False, True)
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
 
 

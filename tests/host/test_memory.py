@@ -55,8 +55,32 @@ async def test_a_leader_refuses_writes_but_still_renews_leases():
         for number in range(20):
             await leader.put(b"%d" % number, VALUE)
         leader.environment.memory.table_bytes_max = MIB  # as if other shards had filled the tables
-        assert (await leader.put(b"k", b"v")).code == Code.OVERLOADED
+        answers = [await leader.put(b"k", bytes(1_000)) for _ in range(100)]
+        assert 50 < sum(isinstance(one, Results) for one in answers) < 90, "small writes get an eighth of the limit"
+        assert answers[-1].code == Code.OVERLOADED
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
+
+
+@simulated
+async def test_small_writes_get_their_part_again_after_a_flush():
+    async with World(nodes=1, memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        await leader.put(b"k", VALUE)
+        leader.environment.crowded_bytes = BUDGET_BYTES_MIN
+        leader.environment.flush_wanted = True
+        await world.until(lambda: not leader.environment.crowded_bytes)
+
+
+@simulated
+async def test_small_writes_with_large_effects_stay_bounded(monkeypatch):
+    monkeypatch.setattr("kvstore.replica.environment.MEMTABLE_OVERSHOOT_BYTES", MIB)
+    async with World(nodes=1, memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        stall_flushes(leader)
+        await leader.put(b"k", VALUE)
+        await leader.put(b"l", bytes(MIB))
+        leader.environment.memory.table_bytes_max = len(VALUE) // 2
+        assert (await leader.put(b"k", b"v")).code == Code.OVERLOADED
 
 
 @simulated
