@@ -68,6 +68,12 @@ class Route(msgspec.Struct, array_like=True, frozen=True, gc=False):
     replicas: tuple[tuple[str, str, int], ...] = ()  # (node name, HOST:PORT, role)
 
 
+def clamped(descriptor: ShardDescriptor, start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """The shard's part of a range of user keys, as internal keys. An empty `end` is the end of the keyspace."""
+    prefix = keyspace_prefix(descriptor.keyspace)
+    return max(prefix + start, descriptor.start), min(prefix + end, descriptor.end) if end else descriptor.end
+
+
 def user_bounds(descriptor: ShardDescriptor) -> tuple[bytes, bytes]:
     """The descriptor's range in user keys; an end of b"" means no upper bound."""
     prefix = keyspace_prefix(KeyspaceId(descriptor.keyspace))

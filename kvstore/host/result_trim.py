@@ -64,7 +64,7 @@ def _equal_part(sizes: Collection[int], total: int) -> int | None:
 
 def _step(replica: Replica, state: ShardState, *, too_large: bool) -> TrimResults | None:
     """An idle shard keeps even its expired results until the next entry, so those go whatever its size."""
-    if replica.leads is None or replica.holds_requests or state.rules < RULES_0_5:
+    if not replica.may_propose or state.rules < RULES_0_5:
         return None
     if replica.maintainer.pending(TrimResults):
         return None

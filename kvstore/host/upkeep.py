@@ -75,9 +75,9 @@ class Upkeep:
             self._wanted[replica.group] = None
             replica.countdown.want_checkpoint()
             replica.lease_clock.countdown.want_checkpoint()
-            if _may_propose(replica):
+            if replica.may_propose:
                 replica.lease_clock.serve(replica.raw.term, replica.stamp_now)
-            if _may_propose(replica) and replica.maintainer.configure(state, replica.raw.term):
+            if replica.may_propose and replica.maintainer.configure(state, replica.raw.term):
                 self._mark(replica)
 
     def on_peer_up(self, node: str) -> None:
@@ -148,8 +148,8 @@ class Upkeep:
         countdown, leases = replica.countdown, replica.lease_clock
         if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
             self._is_due(replica, now_ms + 1, now_ms)
-        expires = _may_propose(replica) and bool(state.timers.elapsed) and state.deletion is None
-        if _may_propose(replica):
+        expires = replica.may_propose and bool(state.timers.elapsed) and state.deletion is None
+        if replica.may_propose:
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
             self._compact(replica, state, now_ms)
@@ -322,7 +322,3 @@ class Upkeep:
         maintainer = replica.maintainer
         if not maintainer.pending(Checkpoint) and self._is_due(replica, countdown.checkpoint_at(), now_ms):
             maintainer.stage(state, Checkpoint(countdown.plane, *countdown.measure()))
-
-
-def _may_propose(replica: Replica) -> bool:
-    return replica.leads is not None and not replica.holds_requests

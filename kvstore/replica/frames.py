@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from kvstore.base.config import Phase
 from kvstore.base.errors import Code
 from kvstore.base.limits import FRAME_COST_MAX, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
-from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.base.shards import ShardDescriptor, clamped
 from kvstore.base.versions import Feature
 from kvstore.operations import Get, Mutation, Put, ReadOperation, traits
 from kvstore.replica.admission import WINDOW_FIRST
@@ -59,11 +59,11 @@ def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescrip
 
     Raises DamagedRecord.
     """
-    prefix, left = keyspace_prefix(shard.keyspace), PROBED_KEYS_MAX
+    left = PROBED_KEYS_MAX
 
     def keys_in(start: bytes, end: bytes, limit: int) -> int:
         nonlocal left
-        low, high = max(prefix + start, shard.start), min(prefix + end, shard.end) if end else shard.end
+        low, high = clamped(shard, start, end)
         if low >= high:
             return 0
         if left <= 0:

@@ -16,7 +16,7 @@ from functools import partial
 from kvstore.base.limits import KIB
 from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES
 from kvstore.base.pool import BULK, SMALL, Hold
-from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.base.shards import ShardDescriptor, clamped
 from kvstore.operations import Mutation, traits
 from kvstore.replica.environment import Environment
 from kvstore.replica.frames import PROBE_KEYS_MIN, PROBED_KEYS_MAX
@@ -64,9 +64,9 @@ def _answered(hold: Hold, reply: ReplyTo, answer: Answer) -> None:
 
 def _measure(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor, enough: int) -> int:
     """About the size of the values that the writes would return now. Counting ends at `enough`."""
-    prefix, size, left = keyspace_prefix(shard.keyspace), 0, PROBED_KEYS_MAX
+    size, left = 0, PROBED_KEYS_MAX
     for scan in [scan for one in operations for scan in traits.returned(one)]:
-        low, high = max(prefix + scan.start, shard.start), min(prefix + scan.end, shard.end) if scan.end else shard.end
+        low, high = clamped(shard, scan.start, scan.end)
         if low >= high:
             continue
         if high == low + b"\0":

@@ -215,6 +215,11 @@ class Replica:
         return self._freezing is not None or (self.state is not None and self.state.merging is not None)
 
     @property
+    def may_propose(self) -> bool:
+        """Whether it may stage a step of its own."""
+        return self.leads is not None and not self.holds_requests
+
+    @property
     def is_indivisible(self) -> bool:
         """Whether the last split point search found only one key or key group. Such a shard can grow without bound, so
         it is reported to operators."""
