@@ -102,6 +102,7 @@ class NodeEtcd:
         self._exits.push_async_callback(batcher.close)
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)
         availability = Availability(parts.router, parts.peer_alive)
+        self._exits.push_async_callback(availability.close)
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
         methods += lease.methods(batcher, RangeReader(batcher), availability, parts.admin.renewal_backlog.note)
         methods += self._snapshots(parts, availability).methods()

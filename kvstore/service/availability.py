@@ -5,6 +5,7 @@ Invariant: nothing here returns a tenant's data, so health checks may use it wit
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
 PROBE_TIMEOUT_MS = 1_000
+PROBE_SECONDS = 1.0  # between the reads of a replica that is cut off
 
 
 class ReplicaStatus(NamedTuple):
@@ -35,6 +37,14 @@ class Availability:
         self._router = router
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
+        self._probes: dict[int, asyncio.Task[None]] = {}  # likewise
+        self._detours: set[int] = set()  # the keyspaces whose last probe succeeded
+
+    async def close(self) -> None:
+        probes = list(self._probes.values())
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
 
     def stall(self) -> str:
         """Why this node's disk makes it unfit to serve, or ""."""
@@ -80,12 +90,34 @@ class Availability:
         # A route names the last leader until the term rises, which it does not without a quorum.
         replica = self._router.replica(route.id)
         if replica is not None and not replica.failed:
-            # A follower that sees no quorum postpones its campaign, and so still names its last leader.
-            node = replica.leader_node
-            return route.leader if node is not None and (replica.is_leader or self._peer_alive(node)) else None
+            if self._hears_leader(replica):
+                return route.leader
+            if keyspace not in self._probes:
+                self._probes[keyspace] = asyncio.get_running_loop().create_task(self._probe(keyspace))
+            return route.leader if keyspace in self._detours else None
         alive = dict(self._router.routing().nodes)
         voters = [name in alive for name, _, role in route.replicas if role == ReplicaRole.VOTER]
         return route.leader if route.leader in alive and 2 * sum(voters) > len(voters) else None
+
+    def _hears_leader(self, replica: Replica) -> bool:
+        """A follower that sees no quorum postpones its campaign, and so still names its last leader."""
+        node = replica.leader_node
+        return node is not None and (replica.is_leader or self._peer_alive(node))
+
+    async def _probe(self, keyspace: int) -> None:
+        """A node whose Raft connections are blocked may still forward requests, and then says that it is ready."""
+        try:
+            while (replica := self._replica(keyspace)) is not None and not self._hears_leader(replica):
+                if await self.can_read(self.keyspaces.name(keyspace)):
+                    self._detours.add(keyspace)
+                elif keyspace not in self._detours:
+                    return
+                else:
+                    self._detours.discard(keyspace)
+                await asyncio.sleep(PROBE_SECONDS)
+        finally:
+            self._detours.discard(keyspace)
+            del self._probes[keyspace]
 
     async def can_read(self, keyspace: str) -> bool:
         """Whether a linearizable read succeeds."""

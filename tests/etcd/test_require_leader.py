@@ -9,6 +9,7 @@ from itertools import permutations
 import pytest
 
 from kvstore.api.etcd import errors
+from kvstore.api.etcd.leader_guard import LEADERLESS_CHECKS_MAX
 from kvstore.node.node import Node
 from kvstore.service.availability import Availability
 from tests.etcd.clients import GrpcClient, Refused
@@ -56,5 +57,33 @@ def test_isolated_replicas_soon_know_no_leader(monkeypatch):
         assert await leaders_after(5) == [None] * 3
         world.cluster.network.heal(links)
         assert all(await leaders_after(10))
+
+    run(scenario, nodes=3)
+
+
+def test_a_replica_that_is_cut_off_has_a_leader_while_it_can_forward(monkeypatch):
+    make = Node._make_router
+    monkeypatch.setattr(Node, "_make_router", lambda node, *rest: vars(node).setdefault("router", make(node, *rest)))
+
+    async def scenario(world):
+        await create_keyspace(world)
+        cluster = world.cluster
+        machine, end = cluster.machines["n3"], cluster.end_of("n3")
+        view = Availability(machine.node.router, machine.node.host.core.liveness.is_alive)
+        others = [one for one in cluster.ends() if one != end]
+
+        async def answers(seconds):
+            found = []
+            for _ in range(seconds):
+                found.append(view.leader(view.keyspaces.numbers()["etcd"]) is not None)
+                await asyncio.sleep(1)
+            return found
+
+        await asyncio.sleep(10)
+        cluster.network.raft.partition([end], others)
+        assert (await answers(30)).count(False) < LEADERLESS_CHECKS_MAX
+        cluster.network.cut([pair for other in others for pair in ((end, other), (other, end))])
+        assert not any((await answers(10))[3:])
+        await view.close()
 
     run(scenario, nodes=3)
