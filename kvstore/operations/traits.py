@@ -28,6 +28,7 @@ from kvstore.operations.kinds import Mutation, ReadOperation
 from kvstore.operations.validation import check_mutation, check_read, check_seq, check_two_phase
 
 SCANNED_PER_COST = 16  # reading this many neighbouring keys takes as long as one write
+VISITED_PER_COST = 4  # likewise in an etcd transaction, which evaluates each key during apply
 SEARCH_COST = 16  # of finding a time in history; enough for such a read to take turns with other bulk reads
 _ANY_BYTES = 1 << 62
 
@@ -156,9 +157,23 @@ def _txn_locks(txn: keys.Txn) -> list[Access]:
     return [] if txn.conditions or txn.then or txn.otherwise else [Access.of_key(b"", exclusive=False)]
 
 
-def _txn_cost(txn: keys.Txn | etcd.NestedTxn, keys_in: KeysIn) -> int:
+def _txn_cost(txn: keys.Txn, keys_in: KeysIn) -> int:
     branch = max(_total_cost(txn.then, keys_in), _total_cost(txn.otherwise, keys_in))
     return max(1, _total_cost(txn.conditions, keys_in) + branch)
+
+
+def _nested_cost(txn: etcd.NestedTxn, keys_in: KeysIn) -> int:
+    def branch_cost(steps: Sequence[Step]) -> int:
+        if etcd.Range not in map(type, steps):
+            return _total_cost(steps, keys_in)
+        visits = [_visit_cost(one.start, one.end, keys_in) for one in steps if isinstance(one, etcd.Range)]
+        return sum(visits) + _total_cost([one for one in steps if not isinstance(one, etcd.Range)], keys_in)
+
+    return max(1, _total_cost(txn.conditions, keys_in) + max(branch_cost(txn.then), branch_cost(txn.otherwise)))
+
+
+def _visit_cost(start: bytes, end: bytes, keys_in: KeysIn) -> int:
+    return 1 + _etcd_keys(start, end, keys_in) // VISITED_PER_COST
 
 
 def _nested_count(txn: etcd.NestedTxn) -> int:
@@ -379,6 +394,7 @@ TRAITS: dict[type, Traits] = {
         check=check_nested,
         steps=etcd.steps_of,
         count=_nested_count,
+        cost=_nested_cost,
     ),
     etcd.Update: replace(
         _PUT, results=(etcd.Changed,), locks=_leased_locks, returns=lambda one: _one_value(one) if one.previous else []
@@ -397,7 +413,7 @@ TRAITS: dict[type, Traits] = {
         access="read",
         needs=lambda one: [("read", one.key, one.end)],
         locks=lambda one: _etcd_locks(one.key, one.end),
-        cost=lambda one, keys_in: 1 + _etcd_keys(one.key, one.end, keys_in) // SCANNED_PER_COST,
+        cost=lambda one, keys_in: _visit_cost(one.key, one.end, keys_in),
     ),
     etcd.CompactTo: Traits(
         results=(int,),

@@ -142,6 +142,7 @@ class Applier:
         own: ProposedEntry | None,
     ) -> None:
         environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
+        began_ms = environment.clock.boot_ms() if own is not None and own.requests[0].is_heavy else None
         try:
             answers = state.apply_entry(entry.index, entry.term, stamp, writes)
         except BaseException:
@@ -165,6 +166,9 @@ class Applier:
         if state.read_bytes >= large_results.READ_MUCH_BYTES:
             replica.large_results.expect_more()
             environment.apply_left -= state.read_bytes // COST_BYTES  # so that the replies can leave first
+        if began_ms is not None:
+            now_ms = environment.clock.boot_ms()
+            replica.proposals.backlog.on_heavy_applied(now_ms - began_ms, now_ms)
         if own is not None:
             _account(replica, state, own)
             _answer(replica, state, own.requests, answers, releases)

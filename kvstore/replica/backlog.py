@@ -2,7 +2,8 @@
 
 A frame is admitted while the shard's window (admission.py) and its keyspace's share of the node's pool have room.
 Otherwise it may use the allowance of its lane. The log is first in, first out, so nothing overtakes: these bounds are
-what keeps a renewal's wait short.
+what keeps a renewal's wait short. One heavy operation, such as a transaction that reads 25,000 keys, stops the event
+loop of every replica by itself. After a slow one, the shard admits no other for REST_FACTOR times as long.
 
 Invariant: the totals are exactly the sums over staged and proposed requests. A leak would refuse writes forever.
 Invariant: only a leader's backlog counts towards the node's, so a shard without a quorum takes no room from others.
@@ -13,12 +14,15 @@ from __future__ import annotations
 
 import math
 
-from kvstore.base.limits import SMALL_BYTES, STAGED_BYTES_MAX
+from kvstore.base.limits import ENTRY_OPERATIONS_MAX, SMALL_BYTES, STAGED_BYTES_MAX
 from kvstore.base.pool import BULK, FINISHING, INTERNAL, RENEWAL, SMALL, Pool
 from kvstore.operations.traits import Priority, Traits
 from kvstore.replica.admission import WINDOW_MAX, Admission
 
 SMALL_COST = 8
+HEAVY_COST = ENTRY_OPERATIONS_MAX  # of the keys that a frame's ranges find
+SLOW_APPLY_MS = 50
+REST_FACTOR = 2
 NODE_WINDOW = WINDOW_MAX  # the cost that fills the node's pool, whatever its size in bytes
 
 ALLOWANCES = (0, 0, 64, 512, 16_384, math.inf)
@@ -40,12 +44,13 @@ def lane_of(traits: Traits, cost: int, size: int) -> int:
 
 
 class Backlog:
-    __slots__ = ("_lanes", "_node", "_unit", "admission", "bytes", "cost", "keyspace")
+    __slots__ = ("_lanes", "_node", "_rest_until_ms", "_unit", "admission", "bytes", "cost", "keyspace")
 
     def __init__(self, node: Pool) -> None:
         self._node = node
         self._unit = node.total // NODE_WINDOW  # bytes charged for each unit of cost
         self._lanes = [0] * len(ALLOWANCES)
+        self._rest_until_ms = 0
         self.admission = Admission()
         self.cost = 0
         self.bytes = 0
@@ -67,6 +72,13 @@ class Backlog:
         if self.admission.admits(self.cost) and self.bytes < STAGED_BYTES_MAX and self._node.allows(self.keyspace):
             return True
         return self._lanes[lane] < ALLOWANCES[lane]
+
+    def on_heavy_applied(self, took_ms: int, now_ms: int) -> None:
+        if took_ms >= SLOW_APPLY_MS:
+            self._rest_until_ms = max(self._rest_until_ms + took_ms, now_ms) + REST_FACTOR * took_ms
+
+    def admits_heavy(self, now_ms: int) -> bool:
+        return now_ms >= self._rest_until_ms
 
     def count_refusal(self) -> None:
         """The pool counts it only if it is the cause."""

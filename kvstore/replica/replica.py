@@ -33,7 +33,7 @@ from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
-from kvstore.replica.backlog import lane_of
+from kvstore.replica.backlog import HEAVY_COST, lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
@@ -316,7 +316,8 @@ class Replica:
         lane = lane_of(kind, cost, size)
         if self.proposals.backlog.keyspace != keyspace:
             self.proposals.backlog.count_towards(keyspace)
-        if (refused := self._check_capacity(frame, operations, work, lane)) is not None:
+        heavy = work > HEAVY_COST and lane == BULK and work - traits.count(operations) > HEAVY_COST
+        if (refused := self._check_capacity(frame, operations, work, lane, heavy)) is not None:
             if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
                 environment.metrics.proposals_dropped += count
                 environment.metrics.keyspace_shed[keyspace] += cost
@@ -345,6 +346,7 @@ class Replica:
             arrived_ms=now_ms,
             cost=cost,
             lane=lane,
+            is_heavy=heavy,
         )
         self.proposals.add(request)
         environment.metrics.keyspace_cost[keyspace] += cost
@@ -352,7 +354,9 @@ class Replica:
             self.maintainer.stage(state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
 
-    def _check_capacity(self, frame: Mutate, operations: Sequence[Mutation], work: int, lane: int) -> Refused | None:
+    def _check_capacity(
+        self, frame: Mutate, operations: Sequence[Mutation], work: int, lane: int, heavy: bool
+    ) -> Refused | None:
         environment = self.environment
         if work > FRAME_COST_MAX and len(operations) > 1:
             return refusal(frame.id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
@@ -361,6 +365,8 @@ class Replica:
         if not self.proposals.backlog.admits(lane):
             self.proposals.backlog.count_refusal()
             return refusal(frame.id, Code.OVERLOADED, "too many writes are queued")
+        if heavy and not self.proposals.backlog.admits_heavy(environment.clock.boot_ms()):
+            return refusal(frame.id, Code.OVERLOADED, "the shard pauses between operations that touch many keys")
         crowded = lane < RENEWAL and environment.memtable_is_full(BULK)
         if crowded and not environment.admit_to_full_memtable(lane, len(operations), len(frame.operations)):
             return refusal(frame.id, Code.OVERLOADED, "too many writes are waiting to be flushed")

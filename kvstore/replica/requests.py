@@ -94,6 +94,7 @@ class WriteRequest(Request, gc=False, eq=False, kw_only=True):
     operations: int  # count
     bytes: int
     lane: int = BULK
+    is_heavy: bool = False  # see replica/backlog
     proposed: bool = False  # appended to the leader's log
     resumed: bool = False  # repeats the operations of another request that waited for a lock
 

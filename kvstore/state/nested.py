@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB, TXN_VISITED_KEYS_MAX
 from kvstore.base.position import Position
@@ -101,6 +103,10 @@ def _operations(path: _Path) -> list[Range | Update | Remove]:
 
 def _may_be_swept(remove: Remove) -> bool:
     return not remove.previous and remove.end != remove.start + b"\0"
+
+
+def _unleased(key: bytes, record: Found) -> KeyValue:
+    return KeyValue(key, record.value, record.mod_revision, record.create_revision, record.version, 0)
 
 
 class NestedEvaluation(Evaluation):
@@ -200,7 +206,8 @@ class NestedEvaluation(Evaluation):
             self._unreadable = self._unreadable or unreadable(read.revision, self._executor.revision, self._history)
             return None
         pairs = self._pairs(read.start, read.end)
-        items, more = select(read, [] if read.count_only else [self._item(*pair) for pair in pairs])
+        items, more = select(read, [] if read.count_only else [_unleased(*pair) for pair in pairs])
+        items = [replace(one, lease=self._lease(one.key)) for one in items]  # a lookup costs more than all the rest
         return Ranged(self._revision_so_far(), self._returned(items), len(pairs), more)
 
     def _pairs(self, start: bytes, end: bytes, *, spreads: bool = False) -> list[tuple[bytes, Found]]:
@@ -228,9 +235,7 @@ class NestedEvaluation(Evaluation):
         return self._leases[key] if key in self._leases else self._executor.lease_of(key)
 
     def _item(self, key: bytes, record: Found) -> KeyValue:
-        return KeyValue(
-            key, record.value, record.mod_revision, record.create_revision, record.version, self._lease(key)
-        )
+        return replace(_unleased(key, record), lease=self._lease(key))
 
     def _returned(self, items: list[KeyValue]) -> list[KeyValue]:
         self._result_bytes += sum([_RESULT_BYTES + len(item.key) + len(item.value) for item in items])

@@ -9,7 +9,7 @@ import pytest
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MIB
 from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
-from kvstore.operations import Batch, Cas, Delete, DeleteRange, Put, encode
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Put, Scan, Txn, encode
 from kvstore.operations.leases import DeleteLeased, GrantLease, RenewLease
 from kvstore.operations.two_phase import Forget
 from kvstore.replica import backlog as backlog_module
@@ -111,6 +111,32 @@ async def test_bulk_writes_stop_before_the_memory_table_is_full_and_renewals_nev
         shed = [is_shed(leader.put(b"k", bytes(4_000))) for _ in range(40)]
         assert (any(shed[:10]), shed[-1]) == (False, True)
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
+
+
+@pytest.mark.parametrize("apply_ms", [10, 300])
+@simulated
+async def test_a_shard_rests_after_a_slow_operation_that_reads_many_keys(monkeypatch, apply_ms):
+    def heavy():
+        return Txn(0, [], [*[Scan(0, b"k", b"l", 1_000)] * 20, Put(0, b"z", b"v")], [])
+
+    def slowly(state, *arguments):
+        lost_ms.append(apply_ms)
+        return apply_entry(state, *arguments)
+
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        await leader.mutate(batch())
+        clock, lost_ms, apply_entry = type(leader.environment.clock), [], ShardState.apply_entry
+        boot_ms = clock.boot_ms
+        monkeypatch.setattr(clock, "boot_ms", lambda own: boot_ms(own) + sum(lost_ms))
+        with monkeypatch.context() as patch:
+            patch.setattr(ShardState, "apply_entry", slowly)
+            assert isinstance(await leader.mutate(heavy()), Results)
+        await asyncio.sleep(0.4)
+        assert is_shed(leader.mutate(heavy())) == (apply_ms > backlog_module.SLOW_APPLY_MS)
+        assert isinstance(await leader.mutate(batch()), Results)
+        await asyncio.sleep(0.25)
+        assert isinstance(await leader.mutate(heavy()), Results)
 
 
 @simulated
