@@ -87,10 +87,11 @@ def document(request: web.Request, body: Any, *, etag: int = 0, status: int = 20
     """Encode `body` in the negotiated format. An `etag` of 0 omits the header."""
     format_ = format_of(request)
     encode = _encode_json if format_ is Format.JSON else encode_msgpack
-    headers = {"Content-Type": format_.value}
-    if etag:
-        headers["ETag"] = f'"{etag}"'
-    return web.Response(status=status, body=encode(body), headers=headers)
+    return web.Response(status=status, body=encode(body), headers=headers_of(format_, etag))
+
+
+def headers_of(format_: Format, etag: int) -> dict[str, str]:
+    return {"Content-Type": format_.value, "ETag": f'"{etag}"'} if etag else {"Content-Type": format_.value}
 
 
 def bytes_field(name: str, data: bytes) -> dict[str, str]:

@@ -10,7 +10,8 @@ from functools import partial
 from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_document
-from kvstore.api.http.encoding import Format, document, format_of
+from kvstore.api.http.encoding import Format, format_of
+from kvstore.api.http.large_documents import results_document
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
@@ -49,7 +50,7 @@ class TxnEndpoint:
         self._limits = limits
         self._bodies = bodies
 
-    async def txn(self, request: web.Request) -> web.Response:
+    async def txn(self, request: web.Request) -> web.StreamResponse:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         query = query_of(request, _PARAMETERS)
         refuse_conditions(request)
@@ -62,9 +63,11 @@ class TxnEndpoint:
         txn.seq = session.seq
         done = unfenced(await call.write(fenced(txn, fence), session), fence)
         encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
-        return document(request, await self._service.slices(keyspace).holding(result_weight(done)).run(encoding))
+        weight = result_weight(done)
+        answer = await self._service.slices(keyspace).holding(weight).run(encoding)
+        return await results_document(request, keyspace, answer, weight)
 
-    async def batch(self, request: web.Request) -> web.Response:
+    async def batch(self, request: web.Request) -> web.StreamResponse:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         query = query_of(request, _PARAMETERS)
         refuse_conditions(request)
@@ -81,8 +84,10 @@ class TxnEndpoint:
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
         assert len(result.results) == len(operations)
         convert = partial(result_document, packed=format_of(request) is Format.MSGPACK)
-        results = await self._service.slices(keyspace).holding(result_weight(result)).map(convert, result.results)
-        return document(request, {"revision": result.revision, "results": results}, etag=result.revision)
+        weight = result_weight(result)
+        results = await self._service.slices(keyspace).holding(weight).map(convert, result.results)
+        answer = {"revision": result.revision, "results": results}
+        return await results_document(request, keyspace, answer, weight, etag=result.revision)
 
 
 def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
