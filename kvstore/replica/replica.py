@@ -317,6 +317,8 @@ class Replica:
         if self.proposals.backlog.keyspace != keyspace:
             self.proposals.backlog.count_towards(keyspace)
         heavy = work > HEAVY_COST and lane == BULK and work - traits.count(operations) > HEAVY_COST
+        if kind is not _PLAIN and state.leases.has_keys:
+            heavy = heavy or state.leases.most_deleted(operations) > HEAVY_COST
         if (refused := self._check_capacity(frame, operations, work, lane, heavy)) is not None:
             if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
                 environment.metrics.proposals_dropped += count

@@ -34,7 +34,7 @@ class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
     owner: str  # "" = imported, or granted without authentication
     ended: bool = False
     listed: int = 0  # entries of its key list
-    swept: int = 0  # `listed` after the last sweep
+    swept: int = 0  # `listed` after the last sweep, or when an etcd lease ended
     graces: int = 0  # grace periods since the last renewal
 
     def encode(self) -> Record:

@@ -21,7 +21,7 @@ import msgspec
 from kvstore.base.errors import Code, LeaseNotFound
 from kvstore.base.key_groups import group_end
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
-from kvstore.operations import Failure, Result
+from kvstore.operations import Failure, Mutation, Result
 from kvstore.operations.leases import (
     LEASE_KEYS_MAX,
     LEASE_PAGE_MAX,
@@ -33,6 +33,7 @@ from kvstore.operations.leases import (
     LeaseMutation,
     LeaseRevoked,
     RenewLease,
+    RevokeLease,
     ScopedOwner,
     home_key,
 )
@@ -62,6 +63,7 @@ ENTRY_KEYS_MAX = 2_000  # once a log entry has examined this many keys of ended 
 ETCD_REVISION_KEYS_MAX = 5_000  # of one lease at one revision; many more would stall apply into an election
 ETCD_REVISION_BYTES_MAX = 9 * MIB  # of those keys and their values; with their overhead, history can still hold them
 ETCD_LIST_BYTES_MAX = 2 * MIB  # of their entries in the list, from RULES_0_5 on; long keys take much longer to delete
+ETCD_STEP_KEYS = 500  # at one revision of a lease that does not fit in one anyway, from RULES_0_5 on
 HELD_MS = LEASE_TTL_MS_MAX + 1  # the timer of an imported lease whose TTL has not started
 
 LEASE_NOT_FOUND: Final = Failure(
@@ -317,6 +319,8 @@ class Leases:
         """This never waits for a lock, so a stream of attaching transactions cannot keep a lease alive."""
         self._shard.note_lease(home, lease)
         lease.ended = True
+        if self.etcd and self._shard.rules >= RULES_0_5:
+            lease.swept = lease.listed
         self._put(LEASES + home, lease.encode())
         self.timers.cancel(home)
         revision = self._delete_local_keys(home, lease)
@@ -345,15 +349,26 @@ class Leases:
         if not lease.listed or self._examined >= ENTRY_KEYS_MAX or self._deleted_bytes >= ETCD_REVISION_BYTES_MAX:
             return 0
         start, end = LEASES + home + b"\0", LEASES + group_end(home)
-        keys_max = ETCD_REVISION_KEYS_MAX if self.etcd else LEASE_PAGE_MAX
         bytes_max = ETCD_LIST_BYTES_MAX if self.etcd and self._shard.rules >= RULES_0_5 else sys.maxsize
-        pairs, _ = self._store.scan(start, end, limit=min(lease.listed, keys_max), bytes_max=bytes_max)
+        pairs, _ = self._store.scan(start, end, limit=self._keys_at_once(lease), bytes_max=bytes_max)
         self._examined += len(pairs)
         listed = [self._shard.prefix + parse_entry(record)[1] for _, record in pairs]
         keys = sorted(key for key in listed if self.holds(lease.id, key))
         if self.etcd:  # which has one shard, and so no locks
             return self._shard.delete_keys(self._fitting(keys), ETCD_REVISION_BYTES_MAX)
         return 0 if any(map(self._shard.is_locked, keys)) else self._shard.delete_keys(keys)
+
+    def _keys_at_once(self, lease: Lease) -> int:
+        if not self.etcd:
+            return min(lease.listed, LEASE_PAGE_MAX)
+        at_end = lease.swept if lease.ended else lease.listed
+        is_divided = self._shard.rules >= RULES_0_5 and at_end > ETCD_REVISION_KEYS_MAX
+        return min(lease.listed, ETCD_STEP_KEYS if is_divided else ETCD_REVISION_KEYS_MAX)
+
+    def most_deleted(self, operations: Sequence[Mutation]) -> int:
+        """The most keys that one of these would delete by ending a lease, if it ran now. Raises DamagedRecord."""
+        homes = [self._shard.prefix + one.key for one in operations if isinstance(one, RevokeLease | ForgetKeys)]
+        return max([self._keys_at_once(lease) for home in homes if (lease := self.at(home))], default=0)
 
     def _fitting(self, keys: list[bytes]) -> list[bytes]:
         """The first keys that fit in one revision. They count towards the entry's deleted bytes."""

@@ -61,6 +61,24 @@ def test_long_keys_are_deleted_in_smaller_revisions(machine, rules, is_done):
     assert not machine.state.leases.has_keys
 
 
+@pytest.mark.parametrize(
+    ("rules", "count", "steps"), [(RULES_0_4, 25, [20, 5]), (RULES_0_5, 20, [20]), (RULES_0_5, 25, [6, 6, 6, 6, 1])]
+)
+def test_a_lease_that_needs_several_revisions_takes_small_ones(machine, monkeypatch, rules, count, steps):
+    monkeypatch.setattr(leases, "ETCD_REVISION_KEYS_MAX", 20)
+    monkeypatch.setattr(leases, "ETCD_STEP_KEYS", 6)
+    machine.entry(Maintain.of(1, [Activate(machine.state.settings, rules)]))
+    keys = [b"%02d" % number for number in range(count)]
+    machine.plain(step("copy", keys), step("finish"))
+    for operation, deleted in zip([RevokeLease(0, -7), *[ForgetKeys(0, -7, 0, [], True)] * 9], steps, strict=False):
+        assert machine.state.leases.most_deleted([Put(0, b"k", b""), operation]) == deleted
+        machine.plain(operation)
+        machine.reload()
+        count -= deleted
+        assert sum(machine.state.get(key) is not None for key in keys) == count
+    assert (machine.state.revision, machine.state.leases.has_keys) == (REVISION + len(steps), False)
+
+
 def test_a_lease_too_large_for_one_revision_keeps_the_history(machine):
     assert leases.ETCD_REVISION_BYTES_MAX + CHANGE_BYTES * leases.ETCD_REVISION_KEYS_MAX <= REVISION_BYTES_MAX
     machine.plain(step("copy", [b"%02d" % number for number in range(13)], value=bytes(MIB)))

@@ -19,6 +19,7 @@ from typing import Any, cast
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.deletes import patient
 from kvstore.api.etcd.ranges import Budget, RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError
@@ -168,7 +169,7 @@ async def _revoke(batcher: Batcher, headers: Headers, call: Call, request: Messa
     if revoked.done and revoked.revision:
         return pb.LeaseRevokeResponse(header=call.header(revoked.revision))
     if not revoked.done:
-        await _keys_deleted(batcher, call, request.ID)
+        await _keys_deleted(batcher, patient(call), request.ID)
     if not revoked.found:
         raise errors.LEASE_NOT_FOUND()
     return pb.LeaseRevokeResponse(header=await headers.after_write(call))
