@@ -423,7 +423,7 @@ class Service:
         timeout_ms: int = DEADLINE_MS_DEFAULT,
     ) -> Subscription:
         request = Watch(0, keyspace, start, end, resume, initial, previous, progress, CREDIT_BYTES, timeout_ms)
-        subscription = Subscription(partial(self.open_watch, request))
+        subscription = Subscription(partial(self.open_watch, request), self.slices(keyspace).next)
         await subscription.wait_open()
         return subscription
 

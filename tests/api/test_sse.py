@@ -32,6 +32,17 @@ def test_any_bytes_survive_and_cannot_forge_a_message():
             assert (one[name].encode() if name in one else b64decode(one[f"{name}_base64"])) == data
 
 
+def test_a_large_value_is_encoded_in_pieces():
+    source = FakeSource()
+    encoder = WatchEncoder(source.token, previous=False, progress=False, all_ids=False)
+    events = [*source.put(b"large", bytes(1_000_000)), *source.put(b"small", b"v")]
+    chunks = [(chunk, encoder.is_inside_message) for chunk in encoder.chunks(events)]
+    assert max(len(chunk) for chunk, _ in chunks) < 250_000
+    assert [inside for _, inside in chunks] == [not chunk.endswith(b"\n\n") for chunk, _ in chunks]
+    messages = parse(b"".join(chunk for chunk, _ in chunks))
+    assert [(one["id"], one["value"].encode()) for one in messages] == [(one.token, one.value) for one in events]
+
+
 @pytest.mark.parametrize("all_ids", [False, True])
 def test_long_tokens_take_at_most_half_of_the_stream(all_ids):
     source = FakeSource(shards=500)

@@ -7,11 +7,13 @@ Invariant: an EventSource stops reconnecting on any status but 200, so it gets o
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 from aiohttp import web
 
+from kvstore.api.http.large_documents import json_pieces
 from kvstore.api.http.problems import ProblemResponse
 from kvstore.base.errors import CODES, Retry
 
@@ -37,6 +39,13 @@ def event_stream() -> web.StreamResponse:
 
 def message(event: str, body: Any) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (event.encode(), _encode(body))
+
+
+def message_pieces(event: str, body: Any) -> Iterator[bytes]:
+    """The parts of `message`, for a body with long strings."""
+    yield b"event: %s\ndata: " % event.encode()
+    yield from json_pieces(body)
+    yield b"\n\n"
 
 
 def keep_reconnecting(request: web.BaseRequest, refusal: ProblemResponse) -> None:

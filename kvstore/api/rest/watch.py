@@ -22,16 +22,18 @@ from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.connection import close_on_eof, push
 from kvstore.api.http.encoding import bytes_field, found_json
 from kvstore.api.http.identity import caller_of
+from kvstore.api.http.large_documents import PIECE_BYTES
 from kvstore.api.http.open_files import budget_for, open_files_limit
 from kvstore.api.http.problems import problem_of
 from kvstore.api.http.sockets import reset
-from kvstore.api.http.sse import KEEPALIVE, RETRY, event_stream, message
+from kvstore.api.http.sse import KEEPALIVE, RETRY, event_stream, message, message_pieces
 from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
 from kvstore.api.rest.cursors import Span, span_of
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KIB, Limits
 from kvstore.base.long_work import Slices
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.pool import Pool
 from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource
@@ -129,7 +131,8 @@ class WatchEndpoint:
                 await response.write_eof(encoder.closing(error))
         except TimeoutError:
             transport = request.transport
-            if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
+            is_idle = transport is not None and not transport.is_closing() and not transport.get_write_buffer_size()
+            if is_idle and not encoder.is_inside_message:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(0):  # only if it needs no waiting
                         return await response.write_eof(encoder.closing(Unavailable(_STOPPING)))
@@ -151,10 +154,11 @@ async def _relay(
 
     async def send(events: list[Event]) -> None:
         slices = pace()
-        held = sum([len(one.value or b"") + len(one.previous.value if one.previous else b"") for one in events])
+        held = sum(map(_value_bytes, events))
         for chunk in encoder.chunks(events):
             await write(chunk, held)
-            await slices.pause()  # writes to a fast reader never yield
+            if held <= UNMETERED_BYTES:  # more must not wait uncharged, and the source has taken a turn for it
+                await slices.pause()  # writes to a fast reader never yield
 
     await write(encoder.opening(), 0)
     while True:
@@ -168,6 +172,10 @@ async def _relay(
             continue
         await send(events)
         del events
+
+
+def _value_bytes(event: Event) -> int:
+    return len(event.value or b"") + len(event.previous.value if event.previous else b"")
 
 
 def _watched(query: Mapping[str, bytes]) -> Span:
@@ -195,6 +203,7 @@ class WatchEncoder:
         self._token = token  # the last one sent
         self._bytes_since = 0
         self._last: Event | None = None
+        self.is_inside_message = False  # nothing else may be sent then, or the client would take its id as received
 
     def opening(self) -> bytes:
         return self._id(self._token) + RETRY
@@ -203,8 +212,20 @@ class WatchEncoder:
         """Encodes lazily, because tokens and JSON escapes can be many times the size of the events."""
         chunk = bytearray()
         for event in events:
-            self._last = event
-            chunk += self._report(event.token) if event.type == "progress" else self._change(event)
+            self._last, size = event, _value_bytes(event)
+            if event.type == "progress":
+                chunk += self._report(event.token)
+            elif size <= PIECE_BYTES:
+                data = message(event.type, self._body(event))
+                chunk += self._id_if_due(event, len(data)) + data
+            else:
+                self.is_inside_message = True
+                chunk += self._id_if_due(event, size)
+                for piece in message_pieces(event.type, self._body(event)):
+                    if len(chunk) >= CHUNK_BYTES:
+                        yield _taken(chunk)
+                    chunk += piece
+                self.is_inside_message = False
             if len(chunk) >= CHUNK_BYTES:
                 yield _taken(chunk)
         if chunk:
@@ -223,7 +244,7 @@ class WatchEncoder:
         # A message without data updates an EventSource's last event id, and dispatches nothing.
         return KEEPALIVE if token == self._token else self._id(token) + b"\n"
 
-    def _change(self, event: Event) -> bytes:
+    def _body(self, event: Event) -> dict[str, Any]:
         body: dict[str, Any] = {
             "type": event.type,
             **bytes_field("key", event.key),
@@ -235,11 +256,12 @@ class WatchEncoder:
         }
         if self._previous:
             body["previous"] = None if event.previous is None else found_json(event.previous)
-        data = message(event.type, body)
-        self._bytes_since += len(data)
-        if self._all_ids or len(self._token) <= max(SHORT_TOKEN_BYTES, self._bytes_since):
-            return self._id(event.token) + data
-        return data
+        return body
+
+    def _id_if_due(self, event: Event, size: int) -> bytes:
+        self._bytes_since += size
+        is_due = self._all_ids or len(self._token) <= max(SHORT_TOKEN_BYTES, self._bytes_since)
+        return self._id(event.token) if is_due else b""
 
     def _id(self, token: str) -> bytes:
         self._token, self._bytes_since = token, 0

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.limits import KIB
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.service.watch.watcher import Sink, Watcher
 from kvstore.wire.events import Event, Tracker
 from kvstore.wire.stream import decode_deltas
@@ -23,7 +24,9 @@ class Subscription:
 
     _tracker: Tracker
 
-    def __init__(self, open_watch: Callable[[Sink], Watcher]) -> None:
+    def __init__(self, open_watch: Callable[[Sink], Watcher], turn: Callable[[], Awaitable[None]]) -> None:
+        """`turn` waits until a step of long work may run."""
+        self._turn = turn
         self._frames: deque[tuple[msgspec.Raw, bool]] = deque()
         self._changed = asyncio.Event()
         self._error: KVError | None = None
@@ -46,8 +49,9 @@ class Subscription:
     async def next(self) -> list[Event]:
         """The caller has passed on the previous events."""
         self._watcher.release()
-        self._watcher.hold(sum([len(data) for data, _ in self._frames]))
+        self._watcher.hold(self._queued_bytes())
         events: list[Event] = []
+        await self._wait_to_decode()
         while self._frames or not events:
             if self._frames:
                 data, progress = self._frames.popleft()
@@ -61,7 +65,16 @@ class Subscription:
                 self._watcher.release()
                 self._changed.clear()
                 await self._changed.wait()
+                await self._wait_to_decode()
         return events
+
+    def _queued_bytes(self) -> int:
+        return sum([len(data) for data, _ in self._frames])
+
+    async def _wait_to_decode(self) -> None:
+        """Watchers share a frame and are woken together, but each decodes a copy of its own."""
+        if self._queued_bytes() > UNMETERED_BYTES:
+            await self._turn()
 
     def close(self) -> None:
         self._frames.clear()
