@@ -49,6 +49,8 @@ class Memory:
         """Messages of etcd's JSON streams that wait to be encoded."""
         self.tls_buffers = Pool(6 * percent)
         """What idle HTTP/1.1 connections keep of large messages. Like stored results, it is not set aside."""
+        self.open_watches = Pool(12 * MIB + 21 * percent)
+        """What each watch takes while it is open, whether or not it has changes. It is not set aside either."""
         self.stalled = StalledReaders()  # those that hold a part of `responses`
 
         self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it

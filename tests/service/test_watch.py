@@ -197,6 +197,21 @@ def test_progress_outlives_compaction_and_old_tokens_fail():
     run(scenario, nodes=1)
 
 
+def test_open_watches_take_from_the_memory_budget():
+    async def scenario(world):
+        pool = world.cluster.machines["n1"].node.host.environment.memory.open_watches
+        pool.total = 9_000
+        *opened, refused = [await world.watch(start=bytes(400)) for _ in range(3)]
+        assert [one.refused for one in opened] == [None, None]
+        assert (refused.refused.code, refused.refused.reason) == (Code.OVERLOADED, "share_exceeded")
+        for one in opened:
+            await one.send(stream.Cancel(1))
+        await asyncio.sleep(0.1)
+        assert pool.used == 0
+
+    run(scenario, nodes=1)
+
+
 def test_limits_suspension_and_release(monkeypatch):
     monkeypatch.setattr(hub, "NODE_WATCHES_MAX", 4)
 

@@ -10,15 +10,16 @@ from array import array
 from socket import IPPROTO_TCP, SO_KEEPALIVE, SO_LINGER, SOL_SOCKET
 from socket import socket as Socket
 
+if sys.platform == "linux":  # not on first use: loading them takes a file descriptor, which may be what is lacking
+    import fcntl
+    import termios
+
 
 def waiting_bytes(transport: asyncio.Transport) -> int:
     """Bytes written but not yet delivered: the transport's buffer and, on Linux, the kernel's."""
     in_kernel = array("i", (0,))
     socket = transport.get_extra_info("socket")
     if sys.platform == "linux" and socket is not None and socket.fileno() >= 0:
-        import fcntl
-        import termios
-
         with contextlib.suppress(OSError):
             fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, in_kernel)
     return transport.get_write_buffer_size() + in_kernel[0]

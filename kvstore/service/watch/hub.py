@@ -66,7 +66,8 @@ class WatchHub:
         self._watchers: dict[Watcher, KeyspaceWatches | None] = {}  # None until the keyspace is known
         self._opening: dict[Watcher, asyncio.Task[None]] = {}
         self._callers: dict[Caller, _Access] = {}
-        self._watches = Pool(NODE_WATCHES_MAX)  # by keyspace name, like the next
+        self._watches = Pool(NODE_WATCHES_MAX)  # by keyspace name, like the next two
+        self._memory = environment.memory.open_watches
         self._buffers = environment.memory.watches  # a reader that keeps up gets one frame more
         self._ticker: asyncio.Task[None] | None = None
         self._stopping = False
@@ -95,10 +96,13 @@ class WatchHub:
         name = watcher.request.keyspace
         if not self._watches.allows(name, watcher.weight):
             problem = "this node serves no more watches of the keyspace"
+        elif not self._memory.allows(name, watcher.size):
+            problem = "this node's memory budget has no room for more watches of the keyspace"
         elif self._buffers.admit(name) is None:
             problem = "the keyspace's watches on this node have too many unread changes"
         else:
             self._watches.add(name, watcher.weight)
+            self._memory.add(name, watcher.size)
             return
         if (number := self._router.keyspaces.numbers().get(name)) is not None:
             self._environment.metrics.keyspace_shed[number] += watcher.weight
@@ -152,6 +156,7 @@ class WatchHub:
 
     def _on_close(self, watcher: Watcher) -> None:
         self._watches.add(watcher.request.keyspace, -watcher.weight)
+        self._memory.add(watcher.request.keyspace, -watcher.size)
         if (task := self._opening.pop(watcher, None)) is not None:
             task.cancel()
         if (keyspace := self._watchers.pop(watcher)) is not None:

@@ -14,6 +14,7 @@ from kvstore.base.position import UNLISTED, Position
 from kvstore.service.authenticator import Caller
 from kvstore.wire.stream import Watch
 
+WATCH_BYTES = 2_048  # of memory, besides its bounds and token
 WEIGHT_BYTES = 4_096  # a watch counts once more towards the limits for this much of bounds and token
 
 
@@ -52,7 +53,7 @@ class Sink(Protocol):
 class Watcher:
     __slots__ = (
         "_buffers", "caller", "closed", "credit", "cursor", "expect", "frontier", "held", "on_close", "on_ready",
-        "position", "request", "sink", "wakes_task", "weight",
+        "position", "request", "sink", "size", "wakes_task", "weight",
     )  # fmt: skip
 
     def __init__(
@@ -65,7 +66,8 @@ class Watcher:
         self.caller = caller
         self.sink = sink
         self.credit = request.credit
-        self.weight = 1 + (len(request.start) + len(request.end) + len(request.resume or "")) // WEIGHT_BYTES
+        text_bytes = len(request.start) + len(request.end) + len(request.resume or "")
+        self.weight, self.size = 1 + text_bytes // WEIGHT_BYTES, WATCH_BYTES + text_bytes * 5 // 4
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
         self.frontier: Position | None = None  # what its feed has sent, while it is live
         self.expect: Callable[[int], None] | None = None  # `Followers.expect`, once a RevisionWatch is open
