@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -111,6 +112,28 @@ async def test_a_compaction_restarts_only_a_read_of_current_data():
 async def test_a_read_without_progress_times_out():
     with pytest.raises(RpcError, match="timed out"):
         await Shard(step=0).whole(Range(0, b"000", b""))
+
+
+@simulated
+async def test_a_short_read_passes_long_ones_that_hold_every_slot():
+    shard, call, may_end = Shard(), call_in("etcd"), asyncio.Event()
+
+    async def hold():
+        async with shard.reader.budget(call, serializable=False):
+            await may_end.wait()
+
+    def read(start):
+        listing = partial(shard.reader.read, call, Range(0, start, b""), serializable=False)
+        return asyncio.ensure_future(shard.reader.within_budget(call, listing, serializable=False))
+
+    holders = asyncio.gather(*[hold() for _ in range(ranges.RESPONSES_MAX)])
+    await asyncio.sleep(0)
+    long, short = [read(b"000") for _ in range(100)], read(b"098")
+    await asyncio.sleep(5)
+    assert (short.result().total, any(one.done() for one in long)) == (2, False)
+    may_end.set()
+    assert {one.total for one in await asyncio.gather(*long)} == {100}
+    await holders
 
 
 @simulated

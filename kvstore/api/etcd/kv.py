@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterator
+from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -75,8 +76,8 @@ class _KvService:
         return future or self._range_in_parts(call, request, kv_requests.to_range(request))
 
     async def _range_in_parts(self, call: Call, request: Message, operation: Range) -> Message:
-        async with self._ranges.budget(call, serializable=request.serializable) as budget:
-            listed = await self._list(call, request, operation, budget, serializable=request.serializable)
+        read = partial(self._list, call, request, operation, serializable=request.serializable)
+        listed = await self._ranges.within_budget(call, read, serializable=request.serializable)
         head = pb.RangeResponse(header=call.header(listed.revision), count=listed.total, more=listed.more)
         return Composed(head, "kvs", listed.kvs)
 

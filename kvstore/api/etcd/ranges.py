@@ -4,14 +4,15 @@ Invariant: every part is read at the revision of the first. Each further part wa
 Invariant: a cached count is used only for a successful read of the same range at the same revision.
 Invariant: a response grows beyond LARGE_BYTES by more than one part only while it holds one of the node's large slots.
 Invariant: a response is charged to the node's pool while it is built. After that, its connection is.
+Invariant: a Range that takes one part does not wait for those that take many.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ LARGE_BYTES = 2 * MIB
 LARGE_RESPONSES_MAX = 4  # under construction on a node, or fewer if its memory is small; a keyspace gets half
 NODE_RESPONSES_MAX = 4_096
 RESPONSES_MAX = 64  # under construction for one keyspace and consistency level, and as many streams
+FIRST_PARTS_MAX = 16  # likewise, of the reads that find those slots taken
 WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
 RETRY_SECONDS = 0.05  # after a further part was refused, as by a rate limit
 RESTARTS_MAX = 3
@@ -42,6 +44,10 @@ class Listed(NamedTuple):
     kvs: list[bytes]  # the parts of a Composed
     total: int  # etcd's `count`
     more: bool
+
+
+class _NeedsMoreParts(Exception):
+    """The read must begin again with an ordinary slot."""
 
 
 class Keeper(Protocol):
@@ -81,6 +87,7 @@ class Budget:
 
     def __init__(self, call: Call, holds: ExitStack, memory: Memory, large: Pool) -> None:
         self.used = 0
+        self.is_one_part = False
         self.slices: Slices = call.slices()
         self.bytes_max = memory.response_bytes_max
         self._call = call
@@ -112,6 +119,20 @@ class RangeReader:
         self._memory = memory = batcher.memory
         self._large = Pool(min(LARGE_RESPONSES_MAX, memory.responses.total // memory.response_bytes_max))
         self._slots = Pool(NODE_RESPONSES_MAX, keyspace_max=RESPONSES_MAX)
+        self._first_parts = Pool(NODE_RESPONSES_MAX // 4, keyspace_max=FIRST_PARTS_MAX)
+
+    async def within_budget(
+        self, call: Call, read: Callable[[Budget], Awaitable[Listed]], *, serializable: bool
+    ) -> Listed:
+        """While the slots are taken, try `read` first as if it were short. A long one wastes that part."""
+        if not self._slots.allows((call.keyspace, serializable, False)):
+            with suppress(_NeedsMoreParts), ExitStack() as holds:
+                holds.enter_context(await slot_of(self._first_parts, call, serializable))
+                budget = Budget(call, holds, self._memory, self._large)
+                budget.is_one_part = True
+                return await read(budget)
+        async with self.budget(call, serializable=serializable) as budget:
+            return await read(budget)
 
     @asynccontextmanager
     async def budget(self, call: Call, *, serializable: bool, streamed: bool = False) -> AsyncIterator[Budget]:
@@ -184,6 +205,8 @@ class RangeReader:
         part = await first(
             self._batcher, call, replace(operation, counted=not known), slices, serializable=serializable
         )
+        if budget.is_one_part and part.cursor is not None:
+            raise _NeedsMoreParts
         current, revision = part.revision, operation.revision or part.revision
         progress = _Progress(replace(operation, revision=revision, counted=not known))
         while True:
