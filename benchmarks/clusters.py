@@ -172,7 +172,8 @@ async def fill(
 async def flush(cluster: ProcessCluster, attempts: int = 20) -> None:
     """Return once every node has flushed what it had applied. A node does that before it serves a backup."""
     rows, _ = await _views(cluster)  # a node's own view includes replicas that were removed
-    chosen = {(one["node"], row["keyspace"]): row for row in rows for one in row["replicas"]}
+    voters = [(one["node"], row) for row in rows for one in row["replicas"] if one["role"] == "voter"]
+    chosen = {(name, row["keyspace"]): row for name, row in voters}  # a learner may still wait for its snapshot
 
     async def back_up_one_key(name: str, row: dict[str, Any]) -> None:
         start = quote(row["start"])
