@@ -7,6 +7,7 @@ import sys
 from kvstore.base.errors import Code, Overloaded
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN
+from kvstore.base.pool import SMALL
 from kvstore.operations import Put
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.wire.stream import Results
@@ -65,10 +66,20 @@ async def test_a_leader_refuses_writes_but_still_renews_leases():
 async def test_small_writes_get_their_part_again_after_a_flush():
     async with World(nodes=1, memory_bytes=BUDGET_BYTES_MIN) as world:
         leader = await world.leader()
+        memory = leader.environment.memory
+        roomy, resume = memory.table_bytes_max, stall_flushes(leader)
         await leader.put(b"k", VALUE)
+        memory.table_bytes_max = len(VALUE) // 2
         leader.environment.crowded_bytes = BUDGET_BYTES_MIN
-        leader.environment.flush_wanted = True
+        assert (await leader.put(b"k", b"v")).code == Code.OVERLOADED
+        resume()
         await world.until(lambda: not leader.environment.crowded_bytes)
+        memory.table_bytes_max = roomy
+        stall_flushes(leader)
+        await leader.put(b"k", VALUE)
+        memory.table_bytes_max = len(VALUE) // 2
+        assert leader.environment.memtable_is_full(SMALL)
+        assert isinstance(await leader.put(b"k", b"v"), Results)
 
 
 @simulated
