@@ -270,7 +270,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_gossip_send_errors": ("error", "Failed gossip sends, by OS error."),
     "kvstore_gossip_events": ("kind", "Gossip events, such as probes, suspicions and refutations."),
     "kvstore_http_connections": ("kind", "Connections: open (all), stream (client streams)."),
-    "kvstore_etcd_large_deletes": ("", "Local replicas with a large delete in progress. Their keyspaces' writes wait."),
+    "kvstore_etcd_large_deletes": ("", "Local replicas with a large delete in progress. Requests for its keys wait."),
     "kvstore_etcd_open": ("kind", "HTTP/2 connections and streams of the etcd API."),
     "kvstore_etcd_buffer_bytes": ("", "Memory charged to the HTTP/2 connections of the etcd API."),
     "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),

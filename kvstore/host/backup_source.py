@@ -16,21 +16,20 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
 from kvstore.base.long_work import Slices
 from kvstore.operations import Change
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import PartFilter, decode_block, is_lease_note
+from kvstore.state.change_log import decode_block, is_lease_note
+from kvstore.state.divided import Records, stored_blocks
 from kvstore.state.lease_records import Lease, is_lease_key, key_lease
 from kvstore.state.overlay import Overlay, Replaced
 from kvstore.state.pins import PIN_LOST, is_pinned, keeps_cut
 from kvstore.state.shard_meta import ShardMeta
 from kvstore.storage.keys import DATA
-from kvstore.storage.planes import KEY_LEASES, LEASES, TIMERS, block_bounds
+from kvstore.storage.planes import KEY_LEASES, LEASES, TIMERS
 from kvstore.storage.protocol import Record, SnapshotReader
 from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import SLICE_RECORDS_MAX, Cut, Pair, decode_chunk, encode_chunk
 
 OVERLAY_BYTES_MAX = 32 * MIB
 SKIPPED_LIST_KEYS = 256  # a longer key list of a lease is skipped by a new scan
-
-_Records = Callable[[bytes, bytes], Iterable[tuple[bytes, Record | None]]]
 
 
 class LeaseList:
@@ -46,7 +45,7 @@ class LeaseList:
         if self._earlier.setdefault(home, ended) is None and ended is not None:
             del self._earlier[home]
 
-    def steps(self, records: _Records, start: bytes, end: bytes) -> Iterator[list[LeaseGrant]]:
+    def steps(self, records: Records, start: bytes, end: bytes) -> Iterator[list[LeaseGrant]]:
         """Those whose home is in the range of full keys, in steps that may be empty."""
         earlier = (lease if start <= home < end else None for home, lease in self._earlier.items())
         step: list[LeaseGrant] = []
@@ -58,7 +57,7 @@ class LeaseList:
                 step = []
         yield step
 
-    def _unchanged(self, records: _Records, start: bytes, end: bytes) -> Iterator[Lease | None]:
+    def _unchanged(self, records: Records, start: bytes, end: bytes) -> Iterator[Lease | None]:
         while start < end:
             for key, record in records(LEASES + start, LEASES + end):
                 if record is None or not is_lease_key(key):
@@ -120,17 +119,16 @@ class PieceSource:
             raise Compacted(PIN_LOST.message)
         overlay = Overlay(start, end, revision, bytes_max=OVERLAY_BYTES_MAX)
         has_notes = any(one.cut for one in history.pins)
-        parts = PartFilter()
         for span in history.spans:
             if (after := overlay.read_upto(span)) < span.upto:
-                for _, block in self.reader.records(*block_bounds(span.origin, after, span.upto)):
-                    if parts.skips(block, overlay.start, overlay.end):
-                        await slices.pause()
-                        continue
-                    overlay.add(span, block.mod_revision, block.value, start)
-                    for change in decode_block(block.value) if has_notes else ():
-                        if change.revision > revision and is_lease_note(change):
-                            self._leases.undo(prefix + change.key, change)
+                blocks = span.origin, after, span.upto
+                for block in stored_blocks(self.reader.records, history, blocks, lambda: (overlay.start, overlay.end)):
+                    if block is not None:
+                        last, data = block
+                        overlay.add(span, last, data, start)
+                        for change in decode_block(data) if has_notes else ():
+                            if change.revision > revision and is_lease_note(change):
+                                self._leases.undo(prefix + change.key, change)
                     await slices.pause()
                 await slices.pause()
         self.revision, self.end = revision, prefix + overlay.end if overlay.end else self.end

@@ -19,7 +19,8 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB
 from kvstore.base.long_work import Steps
 from kvstore.host.backup_source import LeaseList, attributes_of, chunks_of
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import PartFilter, PinnedChange, decode_pinned_block, is_lease_note
+from kvstore.state.change_log import PinnedChange, decode_pinned_block, is_lease_note
+from kvstore.state.divided import stored_blocks
 from kvstore.state.lease_records import key_lease
 from kvstore.state.pins import PIN_LOST, keeps_cut
 from kvstore.state.shard_meta import decode_meta
@@ -56,17 +57,18 @@ class IncrementSource:
         start, end = (key[KEYSPACE_PREFIX_BYTES:] for key in bounds)
         if revision > self.meta.revision or history is None or not keeps_cut(history.pins, pin, start, end, since):
             raise Compacted(PIN_LOST.message)
-        self._since = since
+        self._since, self._history = since, history
         self._remaining_ms = remaining_ms
         self._free = store.free
         self._blocks = [  # in the order of each key's changes
-            block_bounds(span.origin, max(span.after, since), span.upto)
+            (span.origin, max(span.after, since), span.upto)
             for span in history.spans
             if span.upto > since and overlap(start, end, span.start, span.end)
         ]
         planes = [(plane + self.start, plane + self.end) for plane in (TIMERS, LEASES, KEY_LEASES)]
         header = SnapshotHeader(self.meta.descriptor.id, image, *bounds)
-        self._view = store.open_view(header, sorted(planes + self._blocks))
+        stored = [block_bounds(*blocks) for blocks in self._blocks + history.early_blocks()]
+        self._view = store.open_view(header, sorted(planes + stored))
         self._changed = MemTable()  # the records at `revision`; None = deleted
         self._lifetimes: dict[bytes, Lifetime] = {}  # at `revision`, of those keys that have changed again
         self._leases = LeaseList()
@@ -74,13 +76,12 @@ class IncrementSource:
 
     def load(self) -> Steps[None]:
         """Read the history. This may lower `end`."""
-        parts = PartFilter()
-        for bounds in self._blocks:
-            for _, block in self._view.records(*bounds):
-                if block is not None and parts.skips(block, *self._user_bounds()):
+        for blocks in self._blocks:
+            for block in stored_blocks(self._view.records, self._history, blocks, self._user_bounds):
+                if block is None:
                     yield None
                     continue
-                changes = [] if block is None else decode_pinned_block(block.value)
+                changes = decode_pinned_block(block[1])
                 for first in range(0, len(changes), CHANGES_PER_STEP):
                     self._add(changes[first : first + CHANGES_PER_STEP])
                     yield None

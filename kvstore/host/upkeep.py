@@ -148,7 +148,7 @@ class Upkeep:
         countdown, leases = replica.countdown, replica.lease_clock
         if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
             self._is_due(replica, now_ms + 1, now_ms)
-        expires = replica.may_propose and bool(state.timers.elapsed) and state.deletion is None
+        expires = replica.may_propose and bool(state.timers.elapsed) and not state.holds_expiry
         if replica.may_propose:
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
@@ -287,7 +287,7 @@ class Upkeep:
 
     def _expire_leases(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         leases, maintainer = replica.lease_clock, replica.maintainer
-        if state.deletion is not None:
+        if state.holds_expiry:
             return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
             intact = partial(self._intact, replica, leases.countdown.queue, read_lease, now_ms)

@@ -174,7 +174,7 @@ class Applier:
             _answer(replica, state, own.requests, answers, releases)
             if state.deletion is not None and replica.is_leader:
                 replica.maintainer.continue_delete(state)
-        if deletion is not None and state.revision >= deletion.revision:
+        if deletion is not None and (state.deletion is None or state.deletion.revision != deletion.revision):
             replica.lock_waits.answer_deleters(state)
             environment.flush_wanted = True  # until then, every scan of the range has to skip its tombstones
 

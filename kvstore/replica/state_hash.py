@@ -44,7 +44,7 @@ class StateHash:
         if state.rules:  # only once every member hashes them
             self._sha.update(msgspec.msgpack.encode(state.rules))
         if state.deletion is not None:
-            self._sha.update(msgspec.msgpack.encode(state.deletion))
+            self._sha.update(msgspec.msgpack.encode(state.deletion.stored()))
         if state.corrected.stamp:
             self._sha.update(msgspec.msgpack.encode(state.corrected))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))

@@ -401,10 +401,10 @@ class Executor:
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
 
-    def remove_all(self, pairs: Sequence[tuple[bytes, Record]]) -> None:
-        """`remove` for each pair, but faster in a shard without TTLs and leased keys."""
+    def remove_all(self, pairs: Sequence[tuple[bytes, Record]], *, has_lifetimes: bool) -> None:
+        """`remove` for each pair, but faster if none of them can have a TTL or a lease."""
         log, revision, delete = self.log, self.revision + 1, self.store.delete
-        if log is None or self.timers.elapsed or self.leases.has_keys:
+        if log is None or has_lifetimes:
             for key, old in pairs:
                 self.remove(key, old)
             return

@@ -1,8 +1,7 @@
 """Collects the changes of the entry being applied, and encodes them as history blocks.
 
 A revision that is too large for one block is *divided* by key into parts, which are encoded like blocks. Its own block
-is then an index with the first key of each part. The index lists them as changes of revision 0, so a reader that takes
-the changes after some revision from every stored record needs no special case.
+is then an index with the first key of each part, listed as changes of revision 0. divided.py reads both.
 
 While a shard has the pin of a cut, what changes no record also takes a revision and is stored, as a *note*. The note of
 a TTL change has the unchanged record as `previous`. That of a grant or end of a lease has its home key and no
@@ -17,7 +16,6 @@ Invariant: changes that exceed a bound are never dropped silently: `complete` tu
 from __future__ import annotations
 
 import sys
-from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import attrgetter
@@ -168,40 +166,6 @@ class EtcdChangeLog(ChangeLog, kw_only=True, gc=True):
             lease, order = self.lease_of(change.key) if change.record else 0, orders.get(change.key, 0)
             if lease or order:
                 changes[at] = _annotated(change, lease, change.previous_lease, order)
-
-
-class Divided:
-    """The index of a divided revision."""
-
-    def __init__(self, origin: int, index: Record) -> None:
-        """Raises DamagedRecord."""
-        self.origin, self.revision = origin, index.mod_revision
-        self.starts = [b"", *[one.key for one in decode_block(index.value)[1:]]]  # each part ends where the next starts
-
-    def part_of(self, key: bytes) -> int:
-        return bisect_right(self.starts, key) - 1
-
-    def reaches(self, number: int, end: bytes) -> bool:
-        """Whether there is such a part, and it starts before `end`."""
-        return number < len(self.starts) and (not end or self.starts[number] < end)
-
-
-class PartFilter:
-    """Tells a reader of consecutive stored records which of them it need not decode."""
-
-    def __init__(self) -> None:
-        self._divided: Divided | None = None
-        self._number = 0  # of its next part
-
-    def skips(self, block: Record, start: bytes, end: bytes) -> bool:
-        """Whether this is an index, or a part without keys of the range. Raises DamagedRecord."""
-        if block.version == INDEX:
-            self._divided, self._number = Divided(0, block), 0
-            return True
-        if block.version != PART or (divided := self._divided) is None or divided.revision != block.mod_revision:
-            return False
-        self._number += 1
-        return self._number <= divided.part_of(start) or not divided.reaches(self._number - 1, end)
 
 
 def _packed(groups: Iterable[list[Change]]) -> list[tuple[int, list[Change]]]:

@@ -26,7 +26,7 @@ from kvstore.base.limits import KIB, MIB
 from kvstore.base.position import Piece, Position
 from kvstore.base.shards import ShardDescriptor, user_bounds
 from kvstore.state.pins import Pins, clipped
-from kvstore.storage.planes import BlockRange
+from kvstore.storage.planes import BlockRange, early_parts
 
 SPANS_PER_LIMIT = 16  # history is compacted in steps of this fraction of its time or size limit
 SPANS_MAX = 256  # reached only by many splits and merges within the retention time
@@ -73,6 +73,14 @@ class Span(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False, f
         return self.first_stamp == self.last_stamp and self.size >= settings.large_bytes
 
 
+class Renumbered(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A divided revision whose parts were stored under a provisional one (divided.py)."""
+
+    origin: int
+    revision: int
+    provisional: int
+
+
 class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     floors: tuple[Piece, ...]  # the compaction points; a merge joins ranges with different ones
     end: bytes
@@ -81,6 +89,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     pins: Pins = ()
     compaction: int = 0  # in an etcd keyspace, only pins can read below this revision; its own changes are kept
     since: int = 0  # the oldest readable time; time_reads.py refines it after an etcd client's compaction
+    renumbered: tuple[Renumbered, ...] = ()  # those in the spans; only in etcd keyspaces, from the rules of 0.5 on
 
     @classmethod
     def empty(cls, shard: ShardDescriptor, revision: int) -> History:
@@ -88,8 +97,8 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return cls(((start, revision),), end)
 
     def stored(self) -> tuple[object, ...]:
-        """The fields to encode and hash. Under older rules they are those that 0.3 has."""
-        return msgspec.structs.astuple(self)[: None if self.since else -1]
+        """The fields to encode and hash. Under older rules they are those that 0.3 or 0.4 has."""
+        return msgspec.structs.astuple(self)[: None if self.renumbered else -1 if self.since else -2]
 
     def timed(self, stamp: int) -> History:
         """Make the times after this entry readable, unless earlier ones are. Requires the rules of 0.4."""
@@ -111,7 +120,10 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return Position(self.floors, self.end)
 
     def blocks(self) -> tuple[BlockRange, ...]:
-        return tuple((span.origin, span.after, span.upto) for span in self.spans)
+        return (*[(span.origin, span.after, span.upto) for span in self.spans], *self.early_blocks())
+
+    def early_blocks(self) -> list[BlockRange]:
+        return [early_parts(one.origin, one.provisional) for one in self.renumbered]
 
     def extended(
         self,
@@ -171,7 +183,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         """Add blocks to the last span."""
         last = self.spans[-1]
         spans = (*self.spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
-        return History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction, self.since)
+        return replace(self, spans=spans, size=self.size + size)
 
     def _is_complete(self, span: Span, settings: Settings, stamp: int) -> bool:
         if self.pins and (not settings.retains or 2 * len(self.spans) > SPANS_MAX):  # pins must not run out of spans
@@ -234,8 +246,13 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         history = _history(floor, spans, live.pins, live._since_after(span.last_stamp for span in dropped))
         if settings.etcd:
             first = history.floors[0][1] + bool(spans)  # never a future revision
-            return replace(history, compaction=max(self.compaction, first)).trimmed()
+            return self._shortened_to(history, max(self.compaction, first)).trimmed()
         return history
+
+    def _shortened_to(self, history: History, compaction: int) -> History:
+        """Add what only an etcd keyspace has."""
+        kept = tuple([one for one in self.renumbered if history.spans and one.revision > history.spans[0].after])
+        return replace(history, compaction=compaction, renumbered=kept)
 
     def trimmed(self) -> History:
         """Drop the changes below `compaction` that no pin needs.
@@ -251,7 +268,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         floor = self.floor()
         floor.advance(floor.start, floor.end, after)
         gone = [one.last_stamp if one.upto <= after else one.first_stamp for one in self.spans if one.after < after]
-        return replace(_history(floor, spans, self.pins, self._since_after(gone)), compaction=self.compaction)
+        return self._shortened_to(_history(floor, spans, self.pins, self._since_after(gone)), self.compaction)
 
     def narrowed(self, shard: ShardDescriptor) -> History:
         """The history of one half of a split."""

@@ -27,12 +27,13 @@ from kvstore.operations import (
     KeyHistory,
     ReadChanges,
 )
-from kvstore.state.change_log import INDEX, PART, Divided, decode_block, is_note, plain
+from kvstore.state.change_log import INDEX, PART, decode_block, is_note, plain
 from kvstore.state.data import ShardData
+from kvstore.state.divided import Divided
 from kvstore.state.history import History, Span
 from kvstore.state.overlay import Overlay
 from kvstore.state.pins import PIN_LOST, is_pinned
-from kvstore.storage.planes import block_bounds, block_key, part_key
+from kvstore.storage.planes import block_bounds, block_key
 from kvstore.storage.protocol import Record
 
 READ_BYTES_MAX = MIB
@@ -54,6 +55,7 @@ class HistoryReader:
 
     def __init__(self, store: ShardData, history: History, prefix: bytes, revision: int) -> None:
         self._store = store
+        self._history = history
         self._spans = history.spans
         self._pins = history.pins
         self._floor = history.floor()
@@ -99,7 +101,7 @@ class HistoryReader:
             if block.version == INDEX:
                 revision = block.mod_revision
                 earlier = [Delta(start, end, after, revision - 1, changes)] if after < revision - 1 else []
-                return [*earlier, self._read_divided(Divided(span.origin, block), behind, previous=previous)], False
+                return [*earlier, self._read_divided(self._divided(span, block), behind, previous=previous)], False
             changes += self._select(block.value, start, end, after, previous=previous)
             upto = block.mod_revision
         if self._budget > 0:
@@ -169,7 +171,7 @@ class HistoryReader:
                         span, block.mod_revision, block.value, focus, reverse=reverse, stamp=block.create_revision
                     )
                     continue
-                divided = Divided(span.origin, block)
+                divided = self._divided(span, block)
                 for number in overlay.parts(span, divided):
                     self._budget -= len(data := self._part(divided, number))
                     overlay.add(span, divided.revision - 1, data, focus, reverse=reverse, stamp=block.create_revision)
@@ -227,17 +229,17 @@ class HistoryReader:
         self._budget -= len(data)
         return [change for change in decode_block(data) if change.key == key and not is_note(change)]
 
+    def _divided(self, span: Span, index: Record) -> Divided:
+        return Divided(span.origin, index, self._history)
+
     def _part(self, divided: Divided, number: int) -> bytes:
-        part = self._store.get(part_key(divided.origin, divided.revision, number))
-        if part is None:
-            raise DamagedRecord(f"part {number} of revision {divided.revision} is missing from the history")
-        return part.value
+        return divided.read(number, self._store.get)
 
     def _blocks_of(self, key: bytes, span: Span, after: int, *, down_from: int = 0) -> Iterator[tuple[int, bytes]]:
         """(last revision, data) of `_blocks`. A divided revision is represented by the part that covers the key."""
         for block in self._blocks(span, after, down_from=down_from):
             if block.version == INDEX:
-                divided = Divided(span.origin, block)
+                divided = self._divided(span, block)
                 yield block.mod_revision, self._part(divided, divided.part_of(key))
             else:
                 yield block.mod_revision, block.value

@@ -1,11 +1,15 @@
 """Executes an etcd transaction that deletes too much for one entry, at one revision.
 
-`begin` evaluates it, locks the keyspace and stores a `Deletion`. Each DeleteMore step, which the leader proposes, then
-makes the next changes in key order and stores them as one part of a divided revision (change_log.py). The last step
-takes the revision, adds it to the history, stores the caller's result and unlocks.
+`begin` evaluates it, takes locks and stores a `Deletion`. Each DeleteMore step, which the leader proposes, then makes
+the next changes in key order and stores them as one part of a divided revision (change_log.py). The last step takes
+the next revision, adds it to the history, stores the caller's result and unlocks.
+
+Under the rules of 0.5 it is normally *concurrent*: it locks only what it reads and writes, and other writes take
+revisions meanwhile. It works with a provisional revision, which the last step replaces. Otherwise it holds all writes.
 
 Invariant: every refusal comes from `begin`, before any effect. Afterwards the delete completes without its caller.
-Invariant: nothing else takes a revision meanwhile (`holds_write`, and `ShardState` skips expiry).
+Invariant: nothing that it has read or written changes before its last step (its locks, `holds_write`, and
+           `Deletion.holds_expiry`), so it is as if it ran in that step. Its own retry meets these locks too.
 Invariant: no read sees a key that the delete may change until it is complete (`holds_read`). Reads of the past wait
            too, because they start from the current records.
 Invariant: keys and bytes are counted here, not by the store, so every replica ends a step at the same key.
@@ -20,31 +24,34 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, MIB, PREPARED_BYTES_MAX
-from kvstore.operations import Change, Failure, Mutation, ReadChanges, ReadOperation, Restore, Restored, encode
-from kvstore.operations.etcd import Changed, NestedDone, NestedTxn
-from kvstore.operations.leases import GrantLease, InspectLease
+from kvstore.operations import Change, Failure, Mutation, Put, ReadChanges, ReadOperation, Restore, Restored, encode
+from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Ranged
+from kvstore.operations.leases import ForgetKeys, GrantLease, InspectLease, RevokeLease
 from kvstore.operations.snapshots import ReadPin
-from kvstore.operations.traits import Access, Priority, needs, priority
-from kvstore.operations.two_phase import Attempt
+from kvstore.operations.traits import Access, Priority, footprint, needs, priority
+from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.state.apply import Executor
 from kvstore.state.change_limits import CHANGES_TOO_LARGE
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, INDEX, PART, EtcdChangeLog
 from kvstore.state.command import FingerprintedWrite, OwnedWrite, Write
 from kvstore.state.conditional import apply_intents
-from kvstore.state.deletion import DELETING, LOCK_ID, Caller, Deletion, Sweep
-from kvstore.state.history import PINNED_BYTES_MAX, History
+from kvstore.state.deletion import DELETING, LOCK_ID, Caller, Concurrent, Deletion, Sweep
+from kvstore.state.divided import with_revision
+from kvstore.state.history import PINNED_BYTES_MAX, History, Renumbered
 from kvstore.state.locks import LOCKED, Intent, Part
+from kvstore.state.maintenance import RULES_0_5
 from kvstore.state.nested import SpreadEvaluation, execute_nested
 from kvstore.state.session import Answer
 from kvstore.state.sessions import Sessions
-from kvstore.storage.planes import block_key, part_key
+from kvstore.storage.planes import KEY_LEASES, TIMERS, block_key, part_key
 from kvstore.storage.protocol import Record
 
 # These numbers decide the results of apply, so they cannot change without new rules (maintenance.RULES_0_4).
 STEP_KEYS = 512
 STEP_BYTES = 512 * KIB
-LIFETIME_COST = 4  # a key counts as this many in a shard that has leased keys or TTLs
+LIFETIME_COST = 4  # a key counts as this many if it may have a lease or a TTL
 INDEX_BYTES_MAX = 4 * MIB  # the index is one record, which has to fit in a snapshot chunk
+RENUMBERED_MAX = 1_024  # of the concurrent deletes in the history, which the shard's metadata lists
 _INDEX_ENTRY_BYTES = 8  # besides the key
 
 _KEY = attrgetter("key")
@@ -74,12 +81,25 @@ def begin(executor: Executor, history: History, txn: NestedTxn, write: Write) ->
         (0,) * evaluation.changes,
         recorded=bool(history.pins) or (executor.settings is not None and executor.settings.retains),
     )
-    if len(encode(deletion)) > PREPARED_BYTES_MAX:
+    held = [Access(b"", b"", False)]
+    if executor.rules >= RULES_0_5 and not evaluation.has_filters and len(history.renumbered) < RENUMBERED_MAX:
+        held = sorted({one._replace(exclusive=False) for one in footprint(txn)})
+        puts = tuple(sorted({one.key for one in intents if isinstance(one, Put)}))
+        attaches = any(isinstance(one, Put) and type(one) is not Put for one in intents)
+        deletion = replace(deletion, concurrent=Concurrent(puts, attaches or _has_lifetimes(executor, held)))
+    if len(encode(deletion.stored())) > PREPARED_BYTES_MAX:
         return CHANGES_TOO_LARGE
     executor.deletion = deletion
-    locks = [Access(b"", b"", False), *evaluation.locks]
+    locks = [*held, *evaluation.locks]
     executor.locks.update(LOCK_ID, [Part(Attempt(LOCK_ID, None, 0, 0), b"", b"", locks, [], [])], None)
     return DELETING
+
+
+def _has_lifetimes(executor: Executor, accesses: list[Access]) -> bool:
+    planes = [KEY_LEASES] * executor.leases.has_keys + [TIMERS] * bool(executor.timers.elapsed)
+    ranges = [executor.bounds(one.start, one.end) for one in accesses]
+    scan = executor.store.scan
+    return any(scan(plane + low, plane + high, limit=1, bytes_max=1)[0] for plane in planes for low, high in ranges)
 
 
 def is_retry(deletion: Deletion | None, write: Write, seq: int) -> bool:
@@ -89,7 +109,10 @@ def is_retry(deletion: Deletion | None, write: Write, seq: int) -> bool:
 
 
 def holds_write(executor: Executor, deletion: Deletion, operation: Mutation) -> Restored | Failure | None:
-    """The result of an operation that cannot run during the delete, or None if it can."""
+    """The result of an operation that cannot run during the delete although it meets no lock, or None if it can."""
+    if deletion.concurrent is not None:
+        ends_lease = type(operation) is RevokeLease or type(operation) is ForgetKeys
+        return LOCKED if type(operation) is Prepare or (ends_lease and deletion.holds_expiry) else None
     if type(operation) is Restore and not operation.records:  # from kvstore/recovery, which cannot retry
         executor.deletion = replace(deletion, raise_to=max(deletion.raise_to, operation.revision))
         return Restored(max(deletion.revision, operation.revision), b"")
@@ -98,10 +121,10 @@ def holds_write(executor: Executor, deletion: Deletion, operation: Mutation) -> 
     return LOCKED if priority([operation]) is Priority.ORDINARY else None
 
 
-def holds_read(executor: Executor, read: ReadOperation) -> bool:
+def holds_read(executor: Executor, deletion: Deletion, read: ReadOperation) -> bool:
     """Whether the read has to wait for the delete in progress."""
     if isinstance(read, InspectLease):
-        return read.limit > 0
+        return read.limit > 0 and deletion.holds_expiry
     if isinstance(read, ReadChanges | ReadPin):  # history gains the revision only once it is complete
         return False
     return executor.locks.blocks(
@@ -119,12 +142,13 @@ def without_history(deletion: Deletion) -> Deletion:
 def advance(executor: Executor, deletion: Deletion) -> Deletion:
     """Make the next changes and store their part. No other changes may be being recorded."""
     assert executor.log is None
-    assert executor.revision == deletion.revision - 1
+    assert executor.revision == deletion.revision - 1 or deletion.concurrent
+    current, executor.revision = executor.revision, deletion.revision - 1
     log = EtcdChangeLog(executor.revision, {}, stamp=executor.stamp, lease_of=executor.lease_of)
     executor.log = log
     step = _Step(executor, deletion)
     step.run()
-    executor.log = None
+    executor.log, executor.revision = None, current
     deletion = replace(deletion, sweeps=tuple(step.sweeps), intents=step.intents, counts=tuple(step.counts))
     return _with_part(executor, deletion, log) if deletion.recorded and log.changes else deletion
 
@@ -140,22 +164,30 @@ def _with_part(executor: Executor, deletion: Deletion, log: EtcdChangeLog) -> De
     index_bytes = deletion.index_bytes + len(start) + _INDEX_ENTRY_BYTES
     if size + index_bytes > executor.settings.history_bytes + PINNED_BYTES_MAX or index_bytes > INDEX_BYTES_MAX:
         return without_history(deletion)
-    executor.put_internal(part_key(executor.descriptor.id, deletion.revision, len(deletion.starts)), part)
+    origin, _, stored_under = deletion.blocks(executor.descriptor.id)
+    executor.put_internal(part_key(origin, stored_under, len(deletion.starts)), part)
     starts, last = (*deletion.starts, start), log.changes[-1].key
     return replace(deletion, starts=starts, last=last, size=size, index_bytes=index_bytes)
 
 
-def finish(executor: Executor, sessions: Sessions, deletion: Deletion) -> int:
-    """Take the revision and unlock. Return the bytes that history gains, or 0 if the revision was not recorded."""
-    executor.deletion, executor.revision = None, deletion.revision
+def finish(executor: Executor, sessions: Sessions, deletion: Deletion) -> tuple[int, Renumbered | None]:
+    """Take the next revision and unlock. Return the bytes that history gains, or 0 if the revision was not recorded,
+    and what history needs to read the parts of a concurrent delete."""
+    executor.deletion = None
+    executor.revision = revision = executor.revision + 1
     executor.locks.update(LOCK_ID, (), None)
-    _store_result(sessions, deletion.caller, _counted(deletion.result, iter(deletion.counts)), executor.stamp)
+    renumbered = Renumbered(executor.descriptor.id, revision, deletion.revision)
+    for key in deletion.concurrent.puts if deletion.concurrent else ():
+        if (record := executor.store.get(executor.prefix + key)) is not None:
+            executor.put_internal(executor.prefix + key, with_revision(record, renumbered))
+            executor.leases.renumber(executor.prefix + key, revision)
+    result = _completed(deletion.result, iter(deletion.counts), renumbered)
+    _store_result(sessions, deletion.caller, result, executor.stamp)
     if not deletion.recorded:
-        return 0
+        return 0, None
     index = encode([Change(start, 0, None, None) for start in deletion.starts])
-    key = block_key(executor.descriptor.id, deletion.revision)
-    executor.put_internal(key, Record(index, deletion.revision, executor.stamp, INDEX))
-    return deletion.size + len(index)
+    executor.put_internal(block_key(executor.descriptor.id, revision), Record(index, revision, executor.stamp, INDEX))
+    return deletion.size + len(index), renumbered if deletion.concurrent else None
 
 
 def _store_result(sessions: Sessions, caller: Caller, result: NestedDone, stamp: int) -> None:
@@ -168,14 +200,19 @@ def _store_result(sessions: Sessions, caller: Caller, result: NestedDone, stamp:
         sessions.keep(caller.session, session, issued_at=caller.issued_at, added=added)
 
 
-def _counted(done: NestedDone, counts: Iterator[int]) -> NestedDone:
-    results = done.results.copy()
+def _completed(done: NestedDone, counts: Iterator[int], renumbered: Renumbered) -> NestedDone:
+    """The result with the swept keys and the final revision."""
+    later, results = renumbered.revision - renumbered.provisional, done.results.copy()
     for at, one in enumerate(results):
         if isinstance(one, NestedDone):
-            results[at] = _counted(one, counts)
+            results[at] = _completed(one, counts, renumbered)
         elif isinstance(one, Changed):
-            results[at] = replace(one, count=one.count + next(counts))
-    return replace(done, results=results)
+            previous = [with_revision(item, renumbered) for item in one.previous]
+            results[at] = Changed(one.revision + later, one.count + next(counts), previous)
+        elif isinstance(one, Ranged):
+            items = [with_revision(item, renumbered) for item in one.items]
+            results[at] = replace(one, revision=one.revision + later, items=items)
+    return replace(done, revision=done.revision + later, results=results)
 
 
 class _Step:
@@ -185,8 +222,8 @@ class _Step:
         self._executor = executor
         self.sweeps, self.counts = list(deletion.sweeps), list(deletion.counts)
         self.intents: tuple[Intent, ...] = deletion.intents
-        has_lifetimes = executor.leases.has_keys or bool(executor.timers.elapsed)
-        self._keys_left = max(1, STEP_KEYS // LIFETIME_COST) if has_lifetimes else STEP_KEYS
+        self._has_lifetimes = deletion.holds_expiry and (executor.leases.has_keys or bool(executor.timers.elapsed))
+        self._keys_left = max(1, STEP_KEYS // LIFETIME_COST) if self._has_lifetimes else STEP_KEYS
         self._bytes_left = STEP_BYTES
 
     @property
@@ -227,7 +264,7 @@ class _Step:
             if self._bytes_left <= 0:
                 pairs = pairs[:count]
                 break
-        executor.remove_all(pairs)
+        executor.remove_all(pairs, has_lifetimes=self._has_lifetimes)
         self._keys_left -= len(pairs)
         self.counts[sweep.change] += len(pairs)
         if more or not self._has_room:

@@ -181,6 +181,11 @@ class Leases:
         self._set_count(self._attached + 1, self._uncounted)
         self.enlist(lease, key[KEYSPACE_PREFIX_BYTES:])
 
+    def renumber(self, key: bytes, revision: int) -> None:
+        """Give the attachment of a full key, if it has one, the final revision of its write."""
+        if (found := self.of_key(key)) is not None:
+            self._put(KEY_LEASES + key, key_lease_record(found.lease, revision))
+
     def detach(self, key: bytes) -> None:
         if self._uncounted and not self._attached:
             start, end = KEY_LEASES + self._shard.start, KEY_LEASES + self._shard.end
@@ -354,7 +359,7 @@ class Leases:
         self._examined += len(pairs)
         listed = [self._shard.prefix + parse_entry(record)[1] for _, record in pairs]
         keys = sorted(key for key in listed if self.holds(lease.id, key))
-        if self.etcd:  # which has one shard, and so no locks
+        if self.etcd:  # its only locks are a large delete's, which holds this if they cover a leased key
             return self._shard.delete_keys(self._fitting(keys), ETCD_REVISION_BYTES_MAX)
         return 0 if any(map(self._shard.is_locked, keys)) else self._shard.delete_keys(keys)
 

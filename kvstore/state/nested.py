@@ -260,6 +260,11 @@ class SpreadEvaluation(NestedEvaluation):
     def locks(self) -> list[Access]:
         return [lock for one in _operations(self._path) for lock in footprint(one) if lock.exclusive]
 
+    @property
+    def has_filters(self) -> bool:
+        """Whether its result may depend on the number of its own revision."""
+        return any(isinstance(one, Range) and one.filters for one in _operations(self._path))
+
     def evaluate(self) -> tuple[NestedDone | Failure, list[Intent]]:
         result, intents = super().evaluate()
         return result, [one for one in intents if not isinstance(one, AttachKey)]  # in one shard, the put does that

@@ -19,7 +19,8 @@ from kvstore.base.limits import MIB
 from kvstore.operations import Found
 from kvstore.operations.keys import EtcdFound
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import Divided, decode_pinned_block, is_lease_note, plain
+from kvstore.state.change_log import decode_pinned_block, is_lease_note, plain
+from kvstore.state.divided import Divided
 from kvstore.state.history import Span
 
 OVERLAY_BYTES_MAX = 8 * MIB

@@ -66,7 +66,7 @@ def read(
     Raises DamagedRecord, or TooLarge, on which clients of all versions divide the frame.
     """
     if executor.deletion is not None:
-        held = [holds_read(executor, one) for one in operations]
+        held = [holds_read(executor, executor.deletion, one) for one in operations]
         free = [one for one, waits in zip(operations, held, strict=True) if not waits]
         if (found := _execute(executor, history, progress, free, now_ms)) is None:
             return None

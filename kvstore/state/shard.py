@@ -210,6 +210,11 @@ class ShardState:
         return self._executor.deletion
 
     @property
+    def holds_expiry(self) -> bool:
+        """Whether leases and TTLs wait for the large delete before they end."""
+        return self.deletion is not None and self.deletion.holds_expiry
+
+    @property
     def history(self) -> History | None:
         return self._recorder.history
 
@@ -342,8 +347,8 @@ class ShardState:
             elif isinstance(step, CorrectTime):
                 if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
                     self._executor.corrected = step
-            elif self.deletion is not None and isinstance(step, Expire | ExpireLeases):
-                pass  # it would take a revision; the leader repeats it afterwards
+            elif self.holds_expiry and isinstance(step, Expire | ExpireLeases):
+                pass  # the leader repeats it afterwards
             elif isinstance(step, ExpireLeases):
                 self.leases.expire(step.timers, step.grace_ms)
             elif isinstance(step, Expire):
@@ -361,7 +366,7 @@ class ShardState:
         recorder.end_changes()
         executor.deletion = deletion = large_delete.advance(executor, executor.deletion)
         if not deletion.sweeps and not deletion.intents:
-            recorder.add_divided(large_delete.finish(executor, self._sessions, deletion))
+            recorder.add_divided(*large_delete.finish(executor, self._sessions, deletion))
             executor.raise_revision(deletion.raise_to)
         recorder.begin_changes()
 
@@ -639,7 +644,7 @@ class ShardState:
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()
         if self.deletion is not None and self.deletion.recorded:
-            blocks += ((self.group, executor.revision, self.deletion.revision),)
+            blocks += (self.deletion.blocks(self.group),)
         return ShardImage(
             self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes, blocks
         )

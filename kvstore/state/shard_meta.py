@@ -102,6 +102,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")
 _HISTORY = ShardMeta.__struct_fields__.index("history")
+_DELETION = ShardMeta.__struct_fields__.index("deletion")
 _encode = msgspec.msgpack.Encoder().encode
 _metas = msgspec.msgpack.Decoder(ShardMeta)
 
@@ -110,6 +111,7 @@ def encode_meta(meta: ShardMeta) -> bytes:
     # Omit unused fields so that older versions can read the image.
     fields = list(msgspec.structs.astuple(meta))
     fields[_HISTORY] = meta.history and meta.history.stored()
+    fields[_DELETION] = meta.deletion and meta.deletion.stored()
     while len(fields) > _FIELDS_ALWAYS and not fields[-1]:
         fields.pop()
     return _FORMAT_BYTE + _encode(fields)

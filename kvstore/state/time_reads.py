@@ -32,7 +32,8 @@ from kvstore.operations.past import (
 )
 from kvstore.operations.snapshots import PageAt
 from kvstore.state.apply import Executor
-from kvstore.state.change_log import INDEX, Divided, decode_block, is_note, plain
+from kvstore.state.change_log import INDEX, decode_block, is_note, plain
+from kvstore.state.divided import Divided
 from kvstore.state.history import History, Span
 from kvstore.state.history_reads import CHANGE_COST_BYTES, SEARCH_DISCOUNT, HistoryReader
 from kvstore.state.past_scan import overlay_at, page_at
@@ -171,7 +172,7 @@ class TimeReader(HistoryReader):
             for block in self._blocks(span, span.after, down_from=top):
                 stamp, last = self._real(block.create_revision), block.mod_revision
                 if block.version == INDEX:
-                    yield from self._walk_parts(Divided(span.origin, block), stamp, start, end, first)
+                    yield from self._walk_parts(self._divided(span, block), stamp, start, end, first)
                 elif shared in block.value or self._budget <= len(block.value) // SEARCH_DISCOUNT:
                     self._budget -= len(block.value)
                     changes = decode_block(block.value)

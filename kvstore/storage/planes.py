@@ -5,7 +5,8 @@ followed by the full key. They follow their key range through flushes, snapshots
 
 A *history block* holds the changes of consecutive revisions of one shard. Blocks are immutable, and both halves of a
 split share them. A shard's image lists the blocks that it needs, and the store deletes those that no image lists.
-The *parts* of a divided revision are stored directly after its block, so they lie in the same ranges.
+The *parts* of a divided revision are stored directly after its block, so they lie in the same ranges. Parts that are
+written before their revision is known are stored under EARLY plus a provisional one, and are listed separately.
 
 Invariant: no keyspace number begins with one of these bytes. Data sorts before planes, and planes before blocks.
 """
@@ -24,6 +25,7 @@ KEY_LEASES = b"\xf5"
 PLANES = (TIMERS, LEASES, LEASE_TIMERS, KEY_LEASES)
 HISTORY = b"\xfe"
 HISTORY_END = b"\xff"
+EARLY = 1 << 62  # above every revision
 
 BlockRange = tuple[int, int, int]
 """(origin, after, upto): the blocks that shard `origin` wrote, with a last revision in (after, upto]."""
@@ -38,6 +40,10 @@ def block_key(origin: int, last_revision: int) -> bytes:
 
 def part_key(origin: int, revision: int, number: int) -> bytes:
     return block_key(origin, revision) + number.to_bytes(4)
+
+
+def early_parts(origin: int, provisional: int) -> BlockRange:
+    return origin, EARLY + provisional - 1, EARLY + provisional
 
 
 def block_bounds(origin: int, after: int, upto: int) -> tuple[bytes, bytes]:

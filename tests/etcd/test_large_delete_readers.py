@@ -50,6 +50,7 @@ class Scene:
     def begin(self):
         deleting = self.pool.submit(self.etcd.call, "DeleteRange", **SPAN)
         eventually(lambda: all(one.deletion and is_half_done(one) for one in self.states()))
+        self.before = self.etcd.call("Put", key=b"other", value=b"passes").header.revision
         return deleting
 
     def keys(self, keyspace):
@@ -91,7 +92,8 @@ def test_reads_and_watches(scene):
         GatewayClient(cluster.etcd_address("n2")) as gateway,
         GrpcClient(cluster.etcd_address("n3")) as other,
     ):
-        checksum = etcd.call("HashKV", revision=scene.before).hash
+        first = scene.before
+        checksum = etcd.call("HashKV", revision=first).hash
         deleting = scene.begin()
         during = datetime.now(UTC)
         counts = [
@@ -101,7 +103,7 @@ def test_reads_and_watches(scene):
         ]
         past = pool.submit(other.call, "Range", **SPAN, revision=scene.before)
         pinned = pool.submit(lambda: [one.key for one in snapshot.scan(prefix="k")])
-        hashed = pool.submit(other.call, "HashKV", revision=scene.before)
+        hashed = pool.submit(other.call, "HashKV", revision=first)
         leased = pool.submit(other.call, "LeaseTimeToLive", ID=scene.lease, keys=True)
         assert other.call("Range", key=b"other").header.revision == scene.before
         lines = gateway.post("Watch", create_request={**SPAN, "prev_kv": True})
@@ -122,6 +124,26 @@ def test_reads_and_watches(scene):
         assert [one.key for one in islice(kv.range_history(prefix="k", limit=len(KEYS)), len(KEYS))] == KEYS
         scene.kvctl("rewind", "--keyspace=etcd", "--prefix=k", "--to", during.isoformat(), "--yes")
         assert [one.key for one in kv.scan(prefix="k")] == KEYS[:-1]  # it skips leased keys
+
+
+def test_a_writer_of_other_keys_and_its_watcher_do_not_wait(scene):
+    with GrpcClient(scene.cluster.etcd_address("n2")) as other, other.stream("Watch") as watch:
+        watch.send(create_request={"key": b"a", "range_end": b"z"})
+        assert watch.receive().created
+        deleting = scene.begin()
+        inside = [scene.pool.submit(other.call, "Put", key=b"k%d" % number) for number in range(8)]
+        for number in range(2, 22):
+            assert other.call("Put", key=b"other").header.revision == scene.before + number - 1
+        seen = []
+        while len(seen) < 21:
+            seen += [one.kv.mod_revision for one in watch.receive().events]
+        assert seen == list(range(scene.before, scene.before + 21))
+        assert not any(one.done() for one in (deleting, *inside))
+        scene.paused = False
+        revision = deleting.result().header.revision
+        assert min(one.result().header.revision for one in inside) == revision + 1 == seen[-1] + 2
+        events = watch.receive().events[: len(KEYS)]
+        assert [(one.kv.key, one.kv.mod_revision) for one in events] == [(key, revision) for key in KEYS]
 
 
 def test_backups_and_the_archive(scene, tmp_path):
