@@ -15,6 +15,7 @@ from jepsen.sim.wire import dial
 from kvstore.base.errors import Code
 from kvstore.base.resume_token import decode_token, encode_token
 from kvstore.service.watch import hub
+from kvstore.service.watch.watcher import WATCH_BYTES
 from kvstore.wire import stream
 from kvstore.wire.events import Tracker
 
@@ -197,15 +198,22 @@ def test_progress_outlives_compaction_and_old_tokens_fail():
     run(scenario, nodes=1)
 
 
-def test_open_watches_take_from_the_memory_budget():
+def test_open_watches_take_from_the_memory_budget_and_one_stream_leaves_room_for_others(monkeypatch):
+    monkeypatch.setattr(hub, "FEW_WATCHES", 1)
+
     async def scenario(world):
         pool = world.cluster.machines["n1"].node.host.environment.memory.open_watches
-        pool.total = 9_000
-        *opened, refused = [await world.watch(start=bytes(400)) for _ in range(3)]
+        pool.total = 8 * WATCH_BYTES
+        greedy = await world.watch()
+        for number in range(2, 9):
+            await greedy.send(stream.Watch(number, "default", b"", b""))
+        await asyncio.sleep(0.1)
+        assert (pool.used, pool.shed) == (4 * WATCH_BYTES, 4)
+        *opened, refused = [await world.watch() for _ in range(3)]
         assert [one.refused for one in opened] == [None, None]
         assert (refused.refused.code, refused.refused.reason) == (Code.OVERLOADED, "share_exceeded")
-        for one in opened:
-            await one.send(stream.Cancel(1))
+        for one, number in [*[(greedy, number) for number in range(1, 5)], *[(one, 1) for one in opened]]:
+            await one.send(stream.Cancel(number))
         await asyncio.sleep(0.1)
         assert pool.used == 0
 

@@ -51,6 +51,9 @@ class Reader:
         feed.add(self.watcher)
         assert feed.join(self.watcher)
 
+    def watch_count(self):
+        return 0
+
     def has_room(self):
         return True
 

@@ -223,6 +223,9 @@ class WatchStream:
             await self._unfragmented.wait()
             await self._stream.drain()
 
+    def watch_count(self) -> int:
+        return len(self._watches)
+
     def has_room(self, watch: EtcdWatch) -> bool:
         if self._fragmented is None and self._stream.has_room():
             return True

@@ -32,6 +32,7 @@ class Owner(Protocol):
     frames: Frames
 
     def send(self, response: Message, revision: int, events: bytes = b"") -> None: ...
+    def watch_count(self) -> int: ...
     def has_room(self, watch: EtcdWatch) -> bool:
         """After returning False, it calls `resume` when there is room."""
 
@@ -100,6 +101,9 @@ class EtcdWatch:
         if self._watcher is not None:
             self._watcher.close()
             self._watcher = None
+
+    def watch_count(self) -> int:
+        return self._owner.watch_count()
 
     def has_room(self) -> bool:
         return self._owner.has_room(self)

@@ -77,6 +77,9 @@ class StreamWatches:
             watcher.close(error)
         self.on_drained()
 
+    def watch_count(self) -> int:
+        return len(self._open)
+
     def has_room(self) -> bool:
         if self._out_bytes() < OUT_BYTES_MAX:
             return True

@@ -15,7 +15,7 @@ from functools import partial
 from kvstore.base.errors import Invalid, KVError, ShareExceeded, TooLarge, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.long_work import finish
-from kvstore.base.pool import Pool
+from kvstore.base.pool import BEGUN, BULK, Pool
 from kvstore.base.resume_token import origin_of
 from kvstore.base.tasks import Tasks
 from kvstore.base.versions import Feature
@@ -35,6 +35,7 @@ from kvstore.wire.stream import Poll, Watch
 
 logger = logging.getLogger(__name__)
 
+FEW_WATCHES = 100  # of one stream
 NODE_WATCHES_MAX = 100_000  # so one keyspace can have 50,000
 TICK_SECONDS = 0.5
 PROGRESS_SECONDS = 5.0
@@ -93,10 +94,11 @@ class WatchHub:
         return watcher
 
     def _admit(self, watcher: Watcher) -> None:
-        name = watcher.request.keyspace
+        """Streams with many watches get half of the memory, so they leave room for others in their keyspace."""
+        name, lane = watcher.request.keyspace, BEGUN if watcher.sink.watch_count() < FEW_WATCHES else BULK
         if not self._watches.allows(name, watcher.weight):
             problem = "this node serves no more watches of the keyspace"
-        elif not self._memory.allows(name, watcher.size):
+        elif self._memory.admit(name, watcher.size, lane) is None:
             problem = "this node's memory budget has no room for more watches of the keyspace"
         elif self._buffers.admit(name) is None:
             problem = "the keyspace's watches on this node have too many unread changes"

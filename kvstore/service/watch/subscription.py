@@ -81,6 +81,9 @@ class Subscription:
         self._watcher.close(Unavailable("the watch was closed"))
         self._watcher.release()
 
+    def watch_count(self) -> int:
+        return 0
+
     def has_room(self) -> bool:
         return len(self._frames) < FRAMES_MAX
 

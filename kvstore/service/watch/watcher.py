@@ -42,6 +42,9 @@ class DividedRevision(KVError):
 class Sink(Protocol):
     """Receives the output of watches. Its methods must not call back into a watcher, except for `hold`."""
 
+    def watch_count(self) -> int:
+        """How many watches its stream has open."""
+
     def has_room(self) -> bool:
         """After returning False, the sink calls `Watcher.grant` when it has room again."""
 
