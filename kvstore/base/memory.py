@@ -51,6 +51,8 @@ class Memory:
         """What idle HTTP/1.1 connections keep of large messages. Like stored results, it is not set aside."""
         self.open_watches = Pool(12 * MIB + 21 * percent)
         """What each watch takes while it is open, whether or not it has changes. It is not set aside either."""
+        self.leases = Pool(8 * MIB + 20 * percent)
+        """The timers of the replicas' leases. Nor is this."""
         self.stalled = StalledReaders()  # those that hold a part of `responses`
 
         self.response_bytes_max = min(limits.ETCD_RESPONSE_BYTES_MAX, self.responses.total // 2)  # sending copies it
@@ -79,13 +81,17 @@ class Memory:
 
     @property
     def spare_bytes(self) -> int:
-        pools = sum(pool.total for pool in self.pools.values()) + 2 * self.writes.total
+        pools = sum(pool.total for pool in self._set_aside.values()) + 2 * self.writes.total
         caches = self.record_cache_bytes + self.overlay_cache_bytes + self.recent_changes_bytes + self.timer_bytes
         log = self.log_cache_bytes + self.journal_bytes_max
         return self.budget - BASE_BYTES - pools - caches - log - 2 * self.table_bytes_max
 
     @property
     def pools(self) -> dict[str, Pool]:
+        return {**self._set_aside, "open_watches": self.open_watches, "leases": self.leases}
+
+    @property
+    def _set_aside(self) -> dict[str, Pool]:
         assert self.requests.reserve is not None
         return {
             "requests": self.requests,

@@ -30,6 +30,7 @@ from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
 from kvstore.host.fair_turns import FairTurns
 from kvstore.host.hibernation import Hibernation
+from kvstore.host.lease_memory import LeaseMemory
 from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.host.outbox import Outbox, add_to
 from kvstore.host.pacing import Pacer
@@ -107,6 +108,7 @@ class HostCore:
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
+        self._lease_memory = LeaseMemory(environment.memory.leases, self.replicas)
         self._result_trim = ResultTrim(environment, self.replicas, self.mark)
         self.upkeep = Upkeep(environment, self.replicas, self.mark)
         self.commit_piggyback = CommitPiggyback()
@@ -167,6 +169,7 @@ class HostCore:
         self.campaign_limiter.tick()
         self.upkeep.tick(now_ms)
         self._result_trim.tick(now_ms)
+        self._lease_memory.tick(now_ms)
         self._divide_inflight()
         self.gets.tick(now_ms)
         for replica in hibernation.awake.values():

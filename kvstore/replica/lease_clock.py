@@ -17,8 +17,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from kvstore.base.errors import KVError, QuotaExceeded, TooLarge
+from kvstore.base.pool import SMALL
 from kvstore.operations import Mutation
 from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
+from kvstore.operations.traits import over_limit
 from kvstore.replica.countdown import Countdown, checkpoint_interval
 from kvstore.replica.environment import Environment
 from kvstore.replica.timer_queue import Running, TimerPool
@@ -109,10 +112,16 @@ class LeaseClock:
             if (running := self.countdown.queue.take_key(key)) is not None:
                 self._sweep(running)
 
-    def lacks_room(self, operations: Sequence[Mutation]) -> bool:
-        """Whether these would grant a lease beyond the limit. Every lease's timer is held in memory."""
-        grants = bool(self._state.leases.timers.elapsed) and GrantLease in map(type, operations)
-        return grants and len(self.countdown.queue) >= SHARD_LEASES_MAX
+    def refusal(self, operations: Sequence[Mutation]) -> KVError | None:
+        """Why the leases that these would grant have no room. Every lease's timer is held in memory."""
+        if GrantLease not in map(type, operations):
+            return None
+        if len(self.countdown.queue) >= SHARD_LEASES_MAX:
+            return TooLarge("the shard has reached its maximum number of leases")
+        if self._environment.memory.leases.admit(self._state.descriptor.keyspace, lane=SMALL) is None:
+            error = QuotaExceeded("the leader's memory budget has no room for more leases of the keyspace")
+            return over_limit(operations, lambda one: type(one) is GrantLease, error)
+        return None
 
     # -- when renewals could not be applied
 

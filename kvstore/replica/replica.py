@@ -400,8 +400,8 @@ class Replica:
         """Every frame for which `ShardState.are_simple` holds must pass, because it skips these checks."""
         if state.check_keys(frame.version, operations) is not None:
             return self.refuse_route(frame.id, operations)
-        if self.lease_clock.lacks_room(operations):
-            return refusal(frame.id, Code.TOO_LARGE, "the shard has reached its maximum number of leases")
+        if error := self.lease_clock.refusal(operations):
+            return Refused(frame.id, 0, error.code, error.message, True, error.retry_after_ms, reason=error.reason)
         if operations and type(first := operations[0]) is Prepare:
             # Evicting an outcome that is dated ahead would raise the session floor above every fresh write.
             soon = self.stamp_now() + OUTCOME_AHEAD_MS

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.versions import ClusterVersion
+from kvstore.host.lease_memory import LEASE_BYTES
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.replica.lease_clock import GRACE_MS, HOLD_MS_MAX, OUTAGES_MAX, Outage, extended_deadline, including
 from kvstore.state.leases import GRACES_MAX
@@ -13,6 +14,7 @@ from tests.host.test_upkeep import assert_expiry, make_leader
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, split_at
 from tests.replica.world import FIRST_MORE, SHARD, World, simulated
+from tests.state.machine import SESSION
 from tests.state.test_leases import attach
 
 
@@ -224,3 +226,25 @@ async def test_what_refuses_grants(monkeypatch):
         assert (await leader.mutate(grant)).code == Code.TOO_LARGE
         assert (await leader.mutate(RenewLease(0, 1))).results == [1_000]
         await assert_expiry(world, deadline, b"1")
+
+
+@simulated
+async def test_the_memory_budget_limits_new_leases_until_others_end():
+    async with World() as world:
+        leader = await world.leader()
+        leader.environment.cluster_version = ClusterVersion("0.3.0")
+        pools = [node.environment.memory.leases for node in world.nodes.values()]
+        for pool in pools:
+            pool.total = 8 * LEASE_BYTES
+        first = [GrantLease(lease, lease, 3_000) for lease in range(1, 8)]
+        await leader.mutate(*first, session=SESSION)
+        await asyncio.sleep(1)
+        assert (await leader.mutate(*first, session=SESSION)).results == [3_000] * 7  # a retry
+        assert [pool.used for pool in pools] == [7 * LEASE_BYTES] * 3
+        grant = GrantLease(0, 9, 3_000)
+        assert (await leader.mutate(grant)).reason == "quota_exceeded"
+        assert (await leader.mutate(grant, RenewLease(0, 1))).code == Code.TOO_LARGE  # so that the client divides it
+        assert (await leader.mutate(RenewLease(0, 1))).results == [3_000]
+        await asyncio.sleep(6)
+        assert [pool.used for pool in pools] == [0] * 3
+        assert (await leader.mutate(grant)).results == [3_000]

@@ -96,7 +96,6 @@ def test_the_table_of_memory_sizes_equals_the_code():
             memory.table_bytes_max,
             memory.record_cache_bytes,
             memory.stored_results_bytes,
-            memory.open_watches.total,
             memory.response_bytes_max,
             memory.event_bytes_max,
         ]

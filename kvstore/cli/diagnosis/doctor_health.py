@@ -72,7 +72,7 @@ def memory(evidence: Evidence) -> Iterator[Finding]:
                 check="memory",
                 level=WARNING,
                 what=f"node {name} uses {bytes_text(used)} of memory, beyond its budget of {bytes_text(budget)}",
-                why="no pool limits shards and leases; the kernel may kill the node",
+                why="no pool limits shards, or the leases that other leaders grant; the kernel may kill the node",
                 next=["raise its --memory, or add nodes: docs/installing.md#memory"],
             )
 

@@ -1,0 +1,37 @@
+"""Counts the leases of a node's replicas in the pool `leases`, from which its leaders admit new ones.
+
+Every replica keeps a timer in memory for each lease. Followers cannot refuse them, so the pool can be overdrawn.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from kvstore.base.pool import Pool
+from kvstore.replica.replica import Replica
+
+COUNT_MS = 250
+LEASE_BYTES = 400
+
+
+class LeaseMemory:
+    """One per node. It counts again from time to time, so splits, snapshots and removals need not report to it."""
+
+    def __init__(self, pool: Pool, replicas: Mapping[int, Replica]) -> None:
+        self._pool = pool
+        self._replicas = replicas
+        self._counted: Counter[int] = Counter()  # by keyspace
+        self._count_at_ms = 0
+
+    def tick(self, now_ms: int) -> None:
+        if now_ms < self._count_at_ms:
+            return
+        self._count_at_ms = now_ms + COUNT_MS
+        counted: Counter[int] = Counter()
+        for replica in self._replicas.values():
+            if replica.state is not None and replica.state.leases.timers.elapsed:
+                counted[replica.state.descriptor.keyspace] += len(replica.lease_clock.countdown.queue)
+        for keyspace in counted.keys() | self._counted.keys():
+            self._pool.add(keyspace, LEASE_BYTES * (counted[keyspace] - self._counted[keyspace]))
+        self._counted = counted
