@@ -40,14 +40,14 @@ from kvstore.operations import (
 from kvstore.operations.etcd import Changed, NestedDone
 from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
-from kvstore.state.deletion import Caller, Deletion, Sweep
-from kvstore.state.history import Settings
+from kvstore.state.deletion import Caller, Concurrent, Deletion, Sweep
+from kvstore.state.history import History, Renumbered, Settings
 from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, Expire, TrimResults
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
 from kvstore.state.timeline import Span
-from kvstore.storage.planes import TIMERS, block_key
+from kvstore.storage.planes import TIMERS, block_key, early_parts, part_key
 from kvstore.storage.protocol import ShardImage
 from raft.types import ConfState
 from tests.state.fake_store import FakeStore
@@ -282,9 +282,19 @@ def test_a_large_delete() -> None:
         "9c0994c4103131313131313131313131313131313102ce000f4240c40166941b09c392941a090090941a0901909193c40163"
         "c401640091940100c40165c4013192cd020000c391c40161c40162cd025809cd03e8"
     )
-    assert encode(deletion) == blob
+    assert encode(deletion.stored()) == blob
     assert msgspec.msgpack.decode(blob, type=Deletion) == deletion
     assert bytes(Maintain.of(1, [DeleteMore()]).operations).hex() == "919115"
+    concurrent = msgspec.structs.replace(deletion, concurrent=Concurrent((b"e",), True))
+    blob = b"\x9d" + blob[1:] + bytes.fromhex("9291c40165c3")
+    assert (encode(concurrent.stored()), msgspec.msgpack.decode(blob, type=Deletion)) == (blob, concurrent)
+
+
+def test_a_history_with_a_renumbered_revision() -> None:
+    history = History(((b"", 1),), b"", since=5, renumbered=(Renumbered(2, 9, 7),))
+    blob = bytes.fromhex("989192c40001c40090009000059193020907")
+    assert (encode(history.stored()), msgspec.msgpack.decode(blob, type=History)) == (blob, history)
+    assert part_key(*early_parts(2, 7)[::2], 1).hex() == "fe0000000000000002400000000000000700000001"
 
 
 def test_a_correction_of_the_time() -> None:
