@@ -142,7 +142,7 @@ class Applier:
         own: ProposedEntry | None,
     ) -> None:
         environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
-        began_ms = environment.clock.boot_ms() if own is not None and own.requests[0].is_heavy else None
+        began_ms = environment.clock.boot_ms() if own is not None and _is_heavy(own, state) else None
         try:
             answers = state.apply_entry(entry.index, entry.term, stamp, writes)
         except BaseException:
@@ -227,6 +227,11 @@ def _awaits_flush(replica: Replica, entry: Entry, *, deleting: bool) -> bool:
         return False
     replica.environment.work.unflushed[replica.group] = None
     return True
+
+
+def _is_heavy(own: ProposedEntry, state: ShardState) -> bool:
+    """A costly request has an entry of its own. A revocation costs little until it is applied, and so may not."""
+    return own.requests[0].is_heavy or (state.leases.has_keys and any([one.is_heavy for one in own.requests]))
 
 
 def _account(replica: Replica, state: ShardState, own: ProposedEntry) -> None:
