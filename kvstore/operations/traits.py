@@ -464,6 +464,15 @@ def footprint(operation: Step) -> list[Access]:
     return [access for one in _with_steps(operation) for access in TRAITS[type(one)].locks(one)]
 
 
+def key_footprint(operation: Step) -> list[Access]:
+    """`footprint` without the home keys of the leases that it attaches keys to."""
+    return [
+        access
+        for one in _with_steps(operation)
+        for access in TRAITS[type(one)].locks(one)[: 1 if TRAITS[type(one)].locks is _leased_locks else None]
+    ]
+
+
 def returned(operation: Step) -> list[keys.Scan]:
     """Where the values that a write may return come from, in either branch."""
     return [scan for one in _with_steps(operation) if (of := TRAITS[type(one)].returns) for scan in of(one)]

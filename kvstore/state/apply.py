@@ -33,6 +33,7 @@ from kvstore.operations import (
     Found,
     Get,
     Incr,
+    LeasedPut,
     Mismatch,
     Mutation,
     Put,
@@ -382,6 +383,12 @@ class Executor:
         return bool(self.locks.parts) and self.locks.blocks(
             [Access.of_key(key[KEYSPACE_PREFIX_BYTES:], exclusive=True)]
         )
+
+    def may_attach(self, home: bytes, lease: int) -> bool:
+        """Whether a transaction in progress may still attach a key to the lease with this full home key."""
+        if self.deletion is None or self.deletion.concurrent is None:
+            return self.is_locked(home)
+        return any(type(one) is LeasedPut and one.lease == lease for one in self.deletion.intents)
 
     def put_internal(self, key: bytes, record: Record) -> None:
         """Write a record of storage/planes as part of the entry."""

@@ -43,7 +43,6 @@ class Concurrent(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_
     """What a delete needs to run beside writes of other keys."""
 
     puts: tuple[bytes, ...]  # the keys that its transaction puts, whose records get the final revision at the end
-    has_lifetimes: bool  # a key that it reads or writes has or gets a lease or a TTL
 
 
 class Deletion(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -64,11 +63,6 @@ class Deletion(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
     def stored(self) -> tuple[object, ...]:
         """The fields to encode and hash. Under the rules of 0.4 they are those that 0.4 has."""
         return msgspec.structs.astuple(self)[: None if self.concurrent else -1]
-
-    @property
-    def holds_expiry(self) -> bool:
-        """Whether leases and TTLs have to wait for it before they end."""
-        return self.concurrent is None or self.concurrent.has_lifetimes
 
     def blocks(self, origin: int) -> BlockRange:
         """Where its parts are stored."""

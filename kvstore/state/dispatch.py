@@ -27,7 +27,7 @@ from kvstore.state.etcd_import import execute_import
 from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
 from kvstore.state.history import LARGE_BYTES
 from kvstore.state.history_reads import compacted
-from kvstore.state.large_delete import holds_write
+from kvstore.state.large_delete import holds_write, meets_lock
 from kvstore.state.locks import LOCKED, wanted_by
 from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.nested import execute_nested
@@ -45,7 +45,7 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
     if not executor.covers(operation):
         return STALE_ROUTE
     if executor.locks.parts:
-        if executor.locks.blocks(footprint(operation)):
+        if meets_lock(executor, operation):
             return LOCKED
         if executor.deletion is not None and (held := holds_write(executor, executor.deletion, operation)):
             return held

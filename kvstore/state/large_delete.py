@@ -8,8 +8,9 @@ Under the rules of 0.5 it is normally *concurrent*: it locks only what it reads 
 revisions meanwhile. It works with a provisional revision, which the last step replaces. Otherwise it holds all writes.
 
 Invariant: every refusal comes from `begin`, before any effect. Afterwards the delete completes without its caller.
-Invariant: nothing that it has read or written changes before its last step (its locks, `holds_write`, and
-           `Deletion.holds_expiry`), so it is as if it ran in that step. Its own retry meets these locks too.
+Invariant: nothing that it has read or written changes before its last step (its locks, and `holds_write`),
+           so it is as if it ran in that step. Its own retry meets these locks too. A lease or TTL that ends meanwhile
+           leaves the locked keys alone, to this delete or to a later sweep.
 Invariant: no read sees a key that the delete may change until it is complete (`holds_read`). Reads of the past wait
            too, because they start from the current records.
 Invariant: keys and bytes are counted here, not by the store, so every replica ends a step at the same key.
@@ -17,8 +18,10 @@ Invariant: keys and bytes are counted here, not by the store, so every replica e
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left
 from collections.abc import Iterator
+from itertools import groupby
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -26,9 +29,9 @@ from msgspec.structs import replace
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, MIB, PREPARED_BYTES_MAX
 from kvstore.operations import Change, Failure, Mutation, Put, ReadChanges, ReadOperation, Restore, Restored, encode
 from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Ranged
-from kvstore.operations.leases import ForgetKeys, GrantLease, InspectLease, RevokeLease
+from kvstore.operations.leases import GrantLease, InspectLease
 from kvstore.operations.snapshots import ReadPin
-from kvstore.operations.traits import Access, Priority, footprint, needs, priority
+from kvstore.operations.traits import Access, Priority, footprint, key_footprint, needs, priority
 from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.state.apply import Executor
 from kvstore.state.change_limits import CHANGES_TOO_LARGE
@@ -83,10 +86,9 @@ def begin(executor: Executor, history: History, txn: NestedTxn, write: Write) ->
     )
     held = [Access(b"", b"", False)]
     if executor.rules >= RULES_0_5 and not evaluation.has_filters and len(history.renumbered) < RENUMBERED_MAX:
-        held = sorted({one._replace(exclusive=False) for one in footprint(txn)})
+        held = sorted({one._replace(exclusive=False) for one in key_footprint(txn)})
         puts = tuple(sorted({one.key for one in intents if isinstance(one, Put)}))
-        attaches = any(isinstance(one, Put) and type(one) is not Put for one in intents)
-        deletion = replace(deletion, concurrent=Concurrent(puts, attaches or _has_lifetimes(executor, held)))
+        deletion = replace(deletion, concurrent=Concurrent(puts))
     if len(encode(deletion.stored())) > PREPARED_BYTES_MAX:
         return CHANGES_TOO_LARGE
     executor.deletion = deletion
@@ -95,24 +97,22 @@ def begin(executor: Executor, history: History, txn: NestedTxn, write: Write) ->
     return DELETING
 
 
-def _has_lifetimes(executor: Executor, accesses: list[Access]) -> bool:
-    planes = [KEY_LEASES] * executor.leases.has_keys + [TIMERS] * bool(executor.timers.elapsed)
-    ranges = [executor.bounds(one.start, one.end) for one in accesses]
-    scan = executor.store.scan
-    return any(scan(plane + low, plane + high, limit=1, bytes_max=1)[0] for plane in planes for low, high in ranges)
-
-
 def is_retry(deletion: Deletion | None, write: Write, seq: int) -> bool:
     """Whether this operation began the delete, so that a definite refusal would be untrue."""
     sessions = (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
     return deletion is not None and deletion.caller.seq == seq and deletion.caller.session in sessions
 
 
+def meets_lock(executor: Executor, operation: Mutation) -> bool:
+    """A concurrent delete locks no lease, even if its range has the lease's home key."""
+    is_concurrent = executor.deletion is not None and executor.deletion.concurrent is not None
+    return executor.locks.blocks(key_footprint(operation) if is_concurrent else footprint(operation))
+
+
 def holds_write(executor: Executor, deletion: Deletion, operation: Mutation) -> Restored | Failure | None:
     """The result of an operation that cannot run during the delete although it meets no lock, or None if it can."""
     if deletion.concurrent is not None:
-        ends_lease = type(operation) is RevokeLease or type(operation) is ForgetKeys
-        return LOCKED if type(operation) is Prepare or (ends_lease and deletion.holds_expiry) else None
+        return LOCKED if type(operation) is Prepare else None  # so that it holds the only locks
     if type(operation) is Restore and not operation.records:  # from kvstore/recovery, which cannot retry
         executor.deletion = replace(deletion, raise_to=max(deletion.raise_to, operation.revision))
         return Restored(max(deletion.revision, operation.revision), b"")
@@ -124,7 +124,7 @@ def holds_write(executor: Executor, deletion: Deletion, operation: Mutation) -> 
 def holds_read(executor: Executor, deletion: Deletion, read: ReadOperation) -> bool:
     """Whether the read has to wait for the delete in progress."""
     if isinstance(read, InspectLease):
-        return read.limit > 0 and deletion.holds_expiry
+        return read.limit > 0 and deletion.concurrent is None  # otherwise only if it finds a locked key
     if isinstance(read, ReadChanges | ReadPin):  # history gains the revision only once it is complete
         return False
     return executor.locks.blocks(
@@ -222,8 +222,11 @@ class _Step:
         self._executor = executor
         self.sweeps, self.counts = list(deletion.sweeps), list(deletion.counts)
         self.intents: tuple[Intent, ...] = deletion.intents
-        self._has_lifetimes = deletion.holds_expiry and (executor.leases.has_keys or bool(executor.timers.elapsed))
-        self._keys_left = max(1, STEP_KEYS // LIFETIME_COST) if self._has_lifetimes else STEP_KEYS
+        self._planes = [KEY_LEASES] * executor.leases.has_keys + [TIMERS] * bool(executor.timers.elapsed)
+        self._is_concurrent = deletion.concurrent is not None
+        self._keys_left, self._lifetime_cost = STEP_KEYS, LIFETIME_COST
+        if self._planes and not self._is_concurrent:
+            self._keys_left, self._lifetime_cost = max(1, STEP_KEYS // LIFETIME_COST), 1
         self._bytes_left = STEP_BYTES
 
     @property
@@ -259,13 +262,15 @@ class _Step:
             end = self.intents[0].key
         low, high = executor.bounds(sweep.start, end)
         pairs, more = executor.store.scan(low, high, limit=self._keys_left, bytes_max=self._bytes_left)
+        timed = self._with_lifetimes(pairs)
         for count, (key, record) in enumerate(pairs, 1):
+            self._keys_left -= self._lifetime_cost if key in timed else 1
             self._bytes_left -= len(key) + len(record.value)
-            if self._bytes_left <= 0:
+            if self._keys_left <= 0 or self._bytes_left <= 0:
                 pairs = pairs[:count]
                 break
-        executor.remove_all(pairs, has_lifetimes=self._has_lifetimes)
-        self._keys_left -= len(pairs)
+        for has_lifetimes, run in groupby(pairs, lambda pair: pair[0] in timed):
+            executor.remove_all(list(run), has_lifetimes=has_lifetimes)
         self.counts[sweep.change] += len(pairs)
         if more or not self._has_room:
             self._continue_at(pairs[-1][0][KEYSPACE_PREFIX_BYTES:] + b"\0")
@@ -273,6 +278,19 @@ class _Step:
             self._continue_at(end)
         else:
             del self.sweeps[0]
+
+    def _with_lifetimes(self, pairs: list[tuple[bytes, Record]]) -> set[bytes]:
+        """Those of these consecutive keys that have a lease or a TTL. If it is not concurrent, all that might."""
+        if not pairs or not self._planes:
+            return set()
+        if not self._is_concurrent:
+            return {key for key, _ in pairs}
+        low, high, scan = pairs[0][0], pairs[-1][0] + b"\0", self._executor.store.scan
+        return {
+            stored.removeprefix(plane)
+            for plane in self._planes
+            for stored, _ in scan(plane + low, plane + high, limit=len(pairs), bytes_max=sys.maxsize)[0]
+        }
 
     def _continue_at(self, start: bytes) -> None:
         sweep = self.sweeps[0]

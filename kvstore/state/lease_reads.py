@@ -13,9 +13,10 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
 from kvstore.operations import LeasedPut, Result
 from kvstore.operations.leases import AttachKey, InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
 from kvstore.state.data import ShardData
+from kvstore.state.deletion import LOCK_ID
 from kvstore.state.lease_records import SWEEP, Lease, entry_key, parse_entry
 from kvstore.state.leases import NOT_OWNER, Keys, Leases
-from kvstore.state.locks import Locks
+from kvstore.state.locks import LOCKED, Locks
 from kvstore.storage.planes import LEASES
 
 PAGE_KEYS_MAX = 2_000  # a page of leases ends once this many of their keys were checked against the caller's grants
@@ -44,6 +45,8 @@ def _inspect(store: ShardData, shard: Keys, leases: Leases, locks: Locks, operat
         for key in page:
             is_settled = lease.ended or not shard.is_locked(shard.prefix + key)
             (keys if is_settled and leases.holds(lease.id, shard.prefix + key) else unverified).append(key)
+    if unverified and LOCK_ID in locks.parts:  # the list may lack those that the large delete has reached
+        return LOCKED
     timers = leases.timers
     return LeaseInfo(lease.id, lease.ttl_ms, timers.left_ms(home), lease.owner, timers.serial, keys, unverified, cursor)
 

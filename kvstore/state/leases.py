@@ -92,6 +92,7 @@ class Keys(Protocol):
     settings: Settings | None
 
     def is_locked(self, key: bytes) -> bool: ...
+    def may_attach(self, home: bytes, lease: int) -> bool: ...
     def delete_keys(self, keys: Sequence[bytes], bytes_max: int = 0) -> int: ...
     def note_lease(self, home: bytes, ended: Lease | None) -> None: ...
 
@@ -359,7 +360,9 @@ class Leases:
         self._examined += len(pairs)
         listed = [self._shard.prefix + parse_entry(record)[1] for _, record in pairs]
         keys = sorted(key for key in listed if self.holds(lease.id, key))
-        if self.etcd:  # its only locks are a large delete's, which holds this if they cover a leased key
+        if self.etcd:
+            if self._shard.rules >= RULES_0_5:  # a large delete's locks last long, so the other keys do not wait
+                keys = [key for key in keys if not self._shard.is_locked(key)]
             return self._shard.delete_keys(self._fitting(keys), ETCD_REVISION_BYTES_MAX)
         return 0 if any(map(self._shard.is_locked, keys)) else self._shard.delete_keys(keys)
 
@@ -390,7 +393,7 @@ class Leases:
         """Remove the record of an ended lease, unless it has keys or a prepared transaction may still add one."""
         lease = self.at(home)
         assert lease is not None
-        if lease.listed or self._shard.is_locked(home):
+        if lease.listed or self._shard.may_attach(home, lease.id):
             return False
         self._delete(LEASES + home)
         self._outside.forget(home)

@@ -211,8 +211,8 @@ class ShardState:
 
     @property
     def holds_expiry(self) -> bool:
-        """Whether leases and TTLs wait for the large delete before they end."""
-        return self.deletion is not None and self.deletion.holds_expiry
+        """Whether leases and TTLs wait for the large delete before they end, since they would take a revision."""
+        return self.deletion is not None and self.deletion.concurrent is None
 
     @property
     def history(self) -> History | None:

@@ -10,9 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.errors import Code, DamagedRecord
-from kvstore.operations import Compare, Failure, Found, Get, GetAt, GetTtl, KeyHistory, Put, Restore, TimedPut
+from kvstore.operations import Compare, Failure, Found, Get, GetAt, KeyHistory, Put, Restore, TimedPut
 from kvstore.operations.etcd import Changed, CompactTo, NestedDone, NestedTxn, Range, Remove, Update
-from kvstore.operations.leases import InspectLease, KeyLease, RevokeLease, home_key
+from kvstore.operations.leases import (
+    ForgetKeys,
+    GrantLease,
+    InspectLease,
+    KeyLease,
+    LeaseRevoked,
+    RevokeLease,
+    home_key,
+)
 from kvstore.state import large_delete, nested
 from kvstore.state.command import Maintain
 from kvstore.state.deletion import DELETING
@@ -137,23 +145,37 @@ def test_only_its_own_keys_and_those_of_its_conditions_wait():
     assert [one.revision for one in read(machine, KeyHistory(0, b"k07", 0, 10)).changes] == [5]
 
 
-@pytest.mark.parametrize("leased", [None, b"k05", b"guard", b"put"])
-def test_leases_and_ttls_end_meanwhile_unless_it_has_a_key_with_one(leased):
+@pytest.mark.parametrize("leased", [b"k00", b"k19", b"guard", b"put"])
+def test_leases_and_ttls_end_meanwhile_and_leave_its_keys_alone(leased):
     machine = upgraded(filled())
     machine.plain(TimedPut(0, b"b", b"", 5), txn(Update(b"c", b"", 7), Update(b"d", b"", 8)))
-    if leased in (b"k05", b"guard"):
+    if leased != b"put":
         machine.plain(txn(Update(leased, b"", 7)))
     put = Update(b"put", b"", 7 if leased == b"put" else 0)
     assert machine.do(NestedTxn(1, [Compare(b"guard", "version", "<", 2)], [*WIPE.then, put], [])) == [DELETING]
+    machine.entry(MORE)  # which reaches k00
     home, timed, before = PREFIX + home_key(8), PREFIX + b"b", machine.state.revision
     key_timer, lease_timer = machine.state.timers.get(timed), machine.state.leases.timers.get(home)
-    expire = Maintain.of(1, [Expire(TIMERS, [(timed, key_timer.serial)]), ExpireLeases([(home, lease_timer.serial)])])
-    machine.entry(expire)
-    waits = [read(machine, InspectLease(0, 7, 10)) is LOCKED, machine.plain(RevokeLease(0, 7)) == [LOCKED]]
-    assert waits == [leased is not None] * 2
-    assert [one.key for one in changes_after(machine, before)] == ([] if leased else [b"b", b"d", b"c"])
+    assert read(machine, InspectLease(0, 8, 10)).keys == [b"d"]
+    assert (read(machine, InspectLease(0, 7, 10)) is LOCKED) == (leased in (b"k19", b"guard"))
+    machine.entry(
+        Maintain.of(1, [Expire(TIMERS, [(timed, key_timer.serial)]), ExpireLeases([(home, lease_timer.serial)])])
+    )
+    assert machine.plain(RevokeLease(0, 7)) == [LeaseRevoked(True, leased == b"k00", before + 3)]
+    assert [one.key for one in changes_after(machine, before)] == [b"b", b"d", b"c"]
     complete(machine)
-    assert read(machine, GetTtl(0, b"put")) == (KeyLease(7, before + 1) if leased == b"put" else 0)
+    assert [one.key for one in changes_after(machine, before + 3)] == [*DOOMED, b"put"]
+    assert machine.plain(ForgetKeys(0, 7, 0, [], True)) == [0]
+    assert (read(machine, InspectLease(0, 7, 10)), read(machine, Get(0, leased))) == (None, None)
+
+
+def test_a_lease_whose_home_key_is_in_its_range_can_be_used():
+    machine, lease = halfway(upgraded(filled())), ord("k") - 0x30
+    assert home_key(lease).startswith(b"k")
+    machine.plain(GrantLease(0, lease, 5_000))
+    assert machine.plain(txn(Update(b"z", b"", lease)))[0].revision == 3
+    assert machine.plain(txn(Range(0, home_key(lease), home_key(lease) + b"\0"), Update(b"z", b"", lease))) == [LOCKED]
+    assert machine.plain(RevokeLease(0, lease)) == [LeaseRevoked(True, True, 4)]
 
 
 @pytest.mark.parametrize("cause", ["began under older rules", "filters", "too many in the history"])

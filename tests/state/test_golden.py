@@ -285,8 +285,8 @@ def test_a_large_delete() -> None:
     assert encode(deletion.stored()) == blob
     assert msgspec.msgpack.decode(blob, type=Deletion) == deletion
     assert bytes(Maintain.of(1, [DeleteMore()]).operations).hex() == "919115"
-    concurrent = msgspec.structs.replace(deletion, concurrent=Concurrent((b"e",), True))
-    blob = b"\x9d" + blob[1:] + bytes.fromhex("9291c40165c3")
+    concurrent = msgspec.structs.replace(deletion, concurrent=Concurrent((b"e",)))
+    blob = b"\x9d" + blob[1:] + bytes.fromhex("9191c40165")
     assert (encode(concurrent.stored()), msgspec.msgpack.decode(blob, type=Deletion)) == (blob, concurrent)
 
 
