@@ -19,6 +19,7 @@ from random import Random
 from raft.confchange import apply_change
 from raft.config import Config
 from raft.deferral import Deferral
+from raft.gate import BatchGate
 from raft.lease import LeaderLease
 from raft.log import RaftLog
 from raft.read_only import ReadOnly
@@ -111,6 +112,7 @@ class Core:
         "durable_term",
         "election_elapsed",
         "election_timeout",
+        "gate",
         "gone_leader_id",
         "heartbeat_elapsed",
         "id",
@@ -170,6 +172,7 @@ class Core:
         self.asleep = False
         self.offered: Support | None = None  # this node's support for the current message's sender
         self.support: Support | None = None  # the support this replica is part of until its term changes
+        self.gate = BatchGate()
         self.lease_reads = config.lease_reads
         self.gone_leader_id = NO_REPLICA  # this term's leader, if it is known to have crashed
         self.heartbeat_elapsed = 0

@@ -70,28 +70,33 @@ def start_deferral(core: Core, lead: LeaderState) -> None:
 
 def send_appends(core: Core, peer_id: int, progress: Progress, commit: int) -> None:
     """Send what flow control allows: several appends in REPLICATE, one in PROBE."""
-    log = core.log
+    log, gate = core.log, core.gate
     last_index = log.last_index
     while True:
         state = progress.state
         if state is not _REPLICATE and (state is _SNAPSHOT or progress.paused):
             return
         low = progress.next
-        fresh = low <= last_index and not progress.inflights.full
+        fresh = low <= last_index and not progress.inflights.full and peer_id not in gate.held
         if not fresh and not progress.append_due:
             if progress.wants_commit(_news_index(core)):
                 _send_commit(core, peer_id, progress)
             return
         try:
             log_term = log.term(low - 1)
-            bytes_max = min(core.config.append_bytes_max, progress.inflights.bytes_max)
-            entries = log.slice(low=low, high=last_index + 1, bytes_max=bytes_max) if fresh else []
+            entries = log.slice(low=low, high=last_index + 1, bytes_max=core.config.append_bytes_max) if fresh else []
         except LogCompacted:
             _send_snapshot(core, peer_id, progress)
             return
+        size, pending = payload_bytes(entries), progress.inflights.bytes
+        if entries and pending + size > gate.free_bytes:
+            if state is not _REPLICATE:  # a probe does not count as in flight, so it goes without its entries
+                entries, size = [], 0
+            elif not gate.passes(peer_id, pending=pending, size=size):
+                continue
         core.messages.append(Message(_APPEND, peer_id, core.id, core.term, log_term, low - 1, commit, tuple(entries)))
         count = len(entries)
-        progress.on_sent(last_index=low - 1 + count, count=count, size=payload_bytes(entries), commit=commit)
+        progress.on_sent(last_index=low - 1 + count, count=count, size=size, commit=commit)
         if not entries or (progress.next > last_index and state is _REPLICATE):
             return
 

@@ -14,8 +14,9 @@ from collections import deque
 from collections.abc import Sequence
 
 from raft.errors import LogCompacted, LogUnavailable
+from raft.gate import BatchGate
 from raft.storage import LogReader
-from raft.types import Entry, EntryKind, SnapshotMeta
+from raft.types import NO_REPLICA, Entry, EntryKind, SnapshotMeta
 from raft.unstable import UnstableTail
 
 SCAN_BYTES_MAX = 1024 * 1024
@@ -30,7 +31,7 @@ def payload_bytes(entries: Sequence[Entry]) -> int:
 
 
 class RaftLog:
-    __slots__ = ("_applying_bytes", "_batches", "_reader", "applied", "applying", "commit", "last_index", "unstable")
+    __slots__ = ("_batches", "_reader", "applied", "applying", "applying_bytes", "commit", "last_index", "unstable")
 
     def __init__(self, reader: LogReader, *, commit: int, applied: int) -> None:
         last_index = reader.last_index()
@@ -42,7 +43,7 @@ class RaftLog:
         self.applied = applied  # reported by the driver
         self.applying = applied  # returned in a Ready
         self._batches: deque[tuple[int, int]] = deque()  # (last index, payload bytes) handed out and not applied
-        self._applying_bytes = 0
+        self.applying_bytes = 0
 
     def snapshot(self) -> SnapshotMeta | None:
         """The snapshot that the driver can send now."""
@@ -198,18 +199,20 @@ class RaftLog:
     # -- applying
 
     def can_take_committed(self, bytes_max: int) -> bool:
-        return self.applying < self.commit and self.unstable.snapshot is None and self._applying_bytes < bytes_max
+        return self.applying < self.commit and self.unstable.snapshot is None and self.applying_bytes < bytes_max
 
-    def take_committed(self, bytes_max: int) -> list[Entry]:
+    def take_committed(self, bytes_max: int, gate: BatchGate | None = None) -> list[Entry]:
         """The next entries to apply, so that at most about bytes_max are handed out and not applied."""
         if not self.can_take_committed(bytes_max):
             return []
         low = self.applying + 1
-        entries = self.slice(low=low, high=self.commit + 1, bytes_max=bytes_max - self._applying_bytes)
+        entries = self.slice(low=low, high=self.commit + 1, bytes_max=bytes_max - self.applying_bytes)
         size = payload_bytes(entries)
+        if gate is not None and not gate.passes(NO_REPLICA, pending=self.applying_bytes, size=size):
+            return []
         self.applying = entries[-1].index
         self._batches.append((self.applying, size))
-        self._applying_bytes += size
+        self.applying_bytes += size
         return entries
 
     def applied_to(self, index: int) -> None:
@@ -219,7 +222,7 @@ class RaftLog:
         self.applied = index
         batches = self._batches
         while batches and batches[0][0] <= index:
-            self._applying_bytes -= batches.popleft()[1]
+            self.applying_bytes -= batches.popleft()[1]
 
     def stable_snapshot_to(self, index: int) -> SnapshotMeta | None:
         """Mark the snapshot at `index` as installed and applied. Returns None if a newer one replaced it."""

@@ -17,6 +17,7 @@ from raft import election, follower, hibernation, leader
 from raft.config import Config
 from raft.core import Core
 from raft.errors import NotLeader, TransferInProgress, UncommittedLimit
+from raft.gate import Admit, BatchGate
 from raft.leader import leading
 from raft.progress import ProgressState
 from raft.status import PeerStatus, Status
@@ -222,10 +223,26 @@ class RawNode:
         assert self._core.config.check_quorum or not enabled
         self._core.lease_reads = enabled
 
-    def limit_inflight(self, bytes_max: int) -> None:
-        """Use a lower limit than `Config.inflight_bytes_max` from now on, as when many groups share a node's memory."""
-        assert bytes_max > 0
-        self._core.tracker.limit_inflight(min(bytes_max, self._core.config.inflight_bytes_max))
+    def gate_batches(self, admit: Admit, *, free_bytes: int) -> None:
+        """Ask `admit` during `ready` before more than `free_bytes` are in flight to a peer, or wait to be applied.
+
+        After a refusal that destination gets no entries until the driver calls `release_batches`.
+        """
+        self._core.gate = BatchGate(admit, free_bytes)
+
+    def release_batches(self, to_id: int) -> None:
+        core = self._core
+        core.gate.release(to_id)
+        if core.leading is not None and to_id != NO_REPLICA:
+            core.leading.send_due = True
+
+    def pending_bytes(self, to_id: int) -> int:
+        """The payload in flight to a peer or, for NO_REPLICA, handed out and not yet applied."""
+        core = self._core
+        if to_id == NO_REPLICA:
+            return core.log.applying_bytes
+        progress = None if core.leading is None else core.tracker.progress.get(to_id)
+        return 0 if progress is None else progress.inflights.bytes
 
     def transfer_leader(self, to_id: int, *, timeouts: int = 1) -> None:
         """Transfer leadership. Raises NotLeader, or StepRefused if `to_id` is not a voter.
@@ -368,7 +385,8 @@ class RawNode:
         if lead is not None and (lead.send_due or lead.beat_due or (lead.read_only.waiting and self._read_due())):
             return True
         log = core.log
-        if log.applying < log.commit and log.can_take_committed(core.config.committed_bytes_max):
+        committed = log.applying < log.commit and NO_REPLICA not in core.gate.held
+        if committed and log.can_take_committed(core.config.committed_bytes_max):
             return True
         role, term, leader_id = self._told
         if core.term != term or core.role is not role or core.leader_id != leader_id:
@@ -406,7 +424,8 @@ class RawNode:
         told = (core.role, core.term, core.leader_id)
         role_changed = told != self._told
         self._told = told
-        committed = log.take_committed(core.config.committed_bytes_max) if log.applying < log.commit else []
+        is_due = log.applying < log.commit and NO_REPLICA not in core.gate.held
+        committed = log.take_committed(core.config.committed_bytes_max, core.gate) if is_due else []
         return Ready(messages, after_append, hard_state, entries, snapshot, committed, read_states, ack, role_changed)
 
     def _take_hard_state(self, entries: list[Entry], snapshot: SnapshotMeta | None) -> HardState | None:

@@ -60,11 +60,6 @@ class Tracker:
             }
         )
 
-    def limit_inflight(self, bytes_max: int) -> None:
-        self._inflight_bytes_max = bytes_max
-        for known in self.progress.values():
-            known.inflights.bytes_max = bytes_max
-
     def _set_progress(self, progress: dict[int, Progress]) -> None:
         own = progress.get(self._self_id)
         if own is not None:

@@ -24,7 +24,6 @@ BASE_CONNECTIONS_BYTES = 32 * MIB
 UNMETERED_BYTES = 64 * KIB  # a connection may buffer this much without a pool; the connection limit bounds it
 CONNECTION_BYTES = 32 * KIB  # what an idle stream or watch takes; a plain REST connection takes a third
 TLS_CONNECTION_BYTES = 80 * KIB
-INFLIGHT_BYTES_MIN = 256 * KIB  # an entry may be larger
 BULK_RESPONSE_BYTES = 256 * KIB  # a larger response takes the bulk lane
 
 
@@ -67,12 +66,8 @@ class Memory:
         self.log_cache_bytes = min(limits.LOG_CACHE_BYTES, percent)
         self.journal_bytes_max = min(limits.JOURNAL_BYTES_MAX, limits.JOURNAL_STORE_BYTES + 3 * percent)
         self.unapplied_bytes_max = min(limits.UNAPPLIED_BYTES_MAX, percent // 4)  # per replica
-
-    def inflight_bytes_max(self, replicas: int) -> int:
-        """What a leader may send ahead to each follower, which holds it up to four times until its disk has taken it. A
-        follower that returns gets this much in every group at once. A power of two, so that it seldom changes."""
-        part = (6 * MIB + (self.budget - BASE_BYTES) // 25) // max(1, replicas)
-        return max(INFLIGHT_BYTES_MIN, 1 << part.bit_length() >> 1)
+        self.batch_bytes_max = 6 * MIB + 4 * percent
+        """Log entries on their way to a follower, which holds them up to four times, and again those to be applied."""
 
     def connections_max(self, *, tls: bool) -> int:
         """Client connections get their part of BASE_BYTES, and what the pools and caches leave."""

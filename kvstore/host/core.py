@@ -19,6 +19,7 @@ Invariant: the campaign limiter bounds campaigns started by crash detection as w
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import msgspec
 
@@ -26,6 +27,7 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import Severity
 from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, BULK_READ_SHARE, SLICE_SECONDS
+from kvstore.host.batch_turns import FREE_BYTES, BatchTurns
 from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
 from kvstore.host.fair_turns import FairTurns
@@ -108,6 +110,7 @@ class HostCore:
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
+        self._batch_turns = BatchTurns(environment, self.replicas, self.mark)
         self._lease_memory = LeaseMemory(environment.memory.leases, self.replicas)
         self._result_trim = ResultTrim(environment, self.replicas, self.mark)
         self.upkeep = Upkeep(environment, self.replicas, self.mark)
@@ -124,6 +127,7 @@ class HostCore:
     def add(self, replica: Replica) -> None:
         assert replica.group not in self.replicas
         self.replicas[replica.group] = replica
+        replica.raw.gate_batches(partial(self._batch_turns.admit, replica.group), free_bytes=FREE_BYTES)
         self.hibernation.awake[replica.group] = replica
         self.environment.work.upkeep_wanted[replica.group] = None
         self.mark(replica)
@@ -170,20 +174,11 @@ class HostCore:
         self.upkeep.tick(now_ms)
         self._result_trim.tick(now_ms)
         self._lease_memory.tick(now_ms)
-        self._divide_inflight()
+        self._batch_turns.tick()
         self.gets.tick(now_ms)
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
         return changes
-
-    def _divide_inflight(self) -> None:
-        """Peers are taken to have about this node's budget and number of replicas."""
-        environment = self.environment
-        bytes_max = environment.memory.inflight_bytes_max(len(self.replicas))
-        if bytes_max != environment.inflight_bytes_max:
-            environment.inflight_bytes_max = bytes_max
-            for replica in self.replicas.values():
-                replica.raw.limit_inflight(bytes_max)
 
     def excuse_delayed(self, delays: Callable[[str], int]) -> None:
         """Keep leaders in place while their heartbeats wait behind a large message. Call before `tick`."""
@@ -285,7 +280,7 @@ class HostCore:
             replica.mark_corrupt(error, in_log=True)
             return
         kind = message.type
-        if kind is _APPEND:
+        if kind is _APPEND or (kind is _APPEND_REPLY and self._batch_turns.is_crowded):  # the reply may make room
             self.dirty[replica.group] = replica
         elif kind is not _APPEND_REPLY and kind in READ_MESSAGES and not replica.starting:
             replica.reads.need_timers += kind is _READ_INDEX  # or the group would hibernate between a follower's reads
@@ -404,6 +399,7 @@ class HostCore:
                 continue
             if ready is not None:
                 self._collect(effects, replica, ready)
+        self._batch_turns.end_turns()
         effects.touched = list(dirty.values())
         calls, self.hibernation.calls = self.hibernation.calls, []
         for replica, message in calls:
@@ -471,6 +467,8 @@ class HostCore:
         if committed:
             metrics.commits += committed
             metrics.apply_seconds.observe(perf() - began)
+        if self._batch_turns.is_crowded:
+            self._batch_turns.call_next()
         self._serve_bulk_reads(effects)
         for replica in effects.touched:
             if replica.reads.waiting and wants_round(replica):

@@ -160,7 +160,6 @@ class Environment:
     apply_until: float = 0.0  # end of this iteration's time, by `clock.perf`
     large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
-    inflight_bytes_max: int = 1 << 62  # of a leader's appends to one follower; follows the number of replicas
     crowded_bytes: int = 0  # of the small writes that were admitted since the memory table had room for bulk ones
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 

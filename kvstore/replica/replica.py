@@ -96,7 +96,6 @@ class Replica:
         self.group = group
         self.replica_id = replica_id
         self.raw = raw
-        raw.limit_inflight(environment.inflight_bytes_max)
         self.log = log
         self.state = state
         self.environment = environment

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from raft import MessageType, ProgressState, Role, UncommittedLimit
+from raft import NO_REPLICA, Entry, MessageType, ProgressState, Role, UncommittedLimit
 from raft.inflights import WINDOW_MIN, Inflights
 from raft.types import ConfChange, ConfChangeKind, ConfChangeSingle
 
@@ -117,15 +117,46 @@ def test_inflight_bytes_are_bounded() -> None:
     assert [message.entries[0].index for message in sent if message.entries] == [4]
 
 
-def test_the_limit_on_inflight_bytes_can_change_and_also_bounds_one_append() -> None:
-    leader = Lone(voters=(1, 2), inflight_bytes_max=20)
+def _gated(lone: Lone) -> tuple[list[tuple[int, int]], list[bool]]:
+    """The gate's questions, and a list whose last element answers them."""
+    asked, answers = [], [False]
+    lone.node.gate_batches(lambda *batch: asked.append(batch) or answers[-1], free_bytes=10)
+    return asked, answers
+
+
+def test_a_gate_holds_large_appends_until_it_is_released() -> None:
+    leader = Lone(voters=(1, 2), append_bytes_max=6)
     leader.lead_with_commit()
-    leader.node.limit_inflight(10)
-    leader.node.propose_many([b"x" * 5] * 10)
-    assert _appends(leader) == [[2, 3]]
-    leader.node.limit_inflight(1_000)
-    sent = leader.acknowledge(2, 3)
-    assert [entry.index for message in sent for entry in message.entries] == [4, 5, 6, 7]
+    asked, answers = _gated(leader)
+    leader.node.propose_many([b"x" * 6] * 3)
+    assert (_appends(leader), asked, leader.node.pending_bytes(2)) == ([[2]], [(2, 6)], 6)
+    assert not any(message.entries for message in [*leader.acknowledge(2, 2), *leader.tick(3)])
+    answers.append(True)
+    leader.node.release_batches(2)
+    assert (_appends(leader), len(asked), leader.node.pending_bytes(2)) == ([[3], [4]], 2, 12)
+
+
+def test_a_large_probe_goes_without_its_entries() -> None:
+    leader = Lone(voters=(1, 2))
+    leader.lead_with_commit()
+    asked, answers = _gated(leader)
+    answers.append(True)
+    leader.node.report_unreachable(2)
+    leader.node.propose(b"x" * 11)
+    (probe,) = only(leader.drain(), MessageType.APPEND)
+    assert (probe.entries, asked) == ((), [])
+    assert [entry.index for message in leader.acknowledge(2, 1) for entry in message.entries] == [2]
+
+
+def test_a_gate_holds_committed_entries_until_it_is_released() -> None:
+    follower = Lone()
+    asked, answers = _gated(follower)
+    follower.step(MessageType.APPEND, term=1, entries=(Entry(index=1, term=1, data=b"x" * 11),), commit=1)
+    assert (follower.committed, asked, follower.node.has_ready()) == ([], [(NO_REPLICA, 11)], False)
+    answers.append(True)
+    follower.node.release_batches(NO_REPLICA)
+    follower.drain()
+    assert [entry.index for entry in follower.committed] == [1]
 
 
 def test_a_full_pipeline_is_probed_when_nothing_comes_back() -> None:
