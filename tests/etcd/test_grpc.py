@@ -319,6 +319,22 @@ async def test_a_stream_flood_is_spread_over_iterations_and_refused(server):
     assert client.ended[streams[-1]] == ngh2.ErrorCode.REFUSED_STREAM
 
 
+async def test_waiting_streams_leave_room_for_other_connections_and_their_responses(server):
+    greedy, other = Client(server), Client(server)
+    streams = greedy.protocol._server.streams
+    streams.total = 4 * http2.MANY_STREAMS * http2.STREAM_BYTES
+    for _ in range(3 * http2.MANY_STREAMS):
+        greedy.start("/wait")
+    await greedy.settle()
+    assert len(server.waiting) == 2 * http2.MANY_STREAMS
+    other.start("/wait")
+    await other.settle()
+    assert len(server.waiting) == 2 * http2.MANY_STREAMS + 1
+    for client in (greedy, other):
+        await client.push(b"\xff\xff\xff\0\0\0\0\0\1")  # a frame that ends the connection
+    assert streams.used == 0
+
+
 @pytest.mark.parametrize(
     "data",
     [

@@ -2,15 +2,18 @@
 
 import shutil
 import subprocess
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from click.testing import CliRunner
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.lease import RENEWALS_MAX
+from kvstore.api.etcd.lock import LockQueue
 from kvstore.api.etcd.rpc import Status
 from kvstore.cli.main import kvctl
+from kvstore.state import etcd_reads
+from kvstore.testing.polling import eventually
 from tests.etcd.clients import TIMEOUT_SECONDS, GrpcClient, Refused
 
 
@@ -104,6 +107,33 @@ def test_waiters_that_leave_do_not_win_or_let_others_pass(etcd, prefix, changes)
             revoked.receive()
         released = etcd.call("Unlock", key=keys[0]).header.revision
         assert last.receive().header.revision >= released
+
+
+def test_the_contenders_of_a_long_queue_search_it_in_turn_and_win_in_order(etcd, prefix, monkeypatch):
+    monkeypatch.setattr(etcd_reads, "PAGE_KEYS", 2)
+    search, running, most = LockQueue._search, set(), []
+
+    async def counted(queue, read):
+        running.add(queue)
+        most.append(len(running))
+        try:
+            return await search(queue, read)
+        finally:
+            running.remove(queue)
+
+    monkeypatch.setattr(LockQueue, "_search", counted)
+    name, leases = prefix + b"lock", [grant(etcd) for _ in range(12)]
+    keys = [b"%b/%x" % (name, lease) for lease in leases]
+    for key, lease in zip(keys, leases, strict=True):
+        etcd.call("Put", key=key, lease=lease)
+    with ExitStack() as stack:
+        calls = [stack.enter_context(started(etcd, "Lock", name=name, lease=lease)) for lease in leases]
+        eventually(lambda: len(most) == len(calls) and not running)
+        assert set(most) == {1}
+        released = 0
+        for call, key in zip(calls, keys, strict=True):
+            assert call.receive().header.revision >= released
+            released = etcd.call("Unlock", key=key).header.revision
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")

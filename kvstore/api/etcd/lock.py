@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -39,6 +40,7 @@ CLEANUP_ATTEMPTS = 3
 SESSION_EXPIRED = errors.EtcdError(Status.UNKNOWN, "mutex: session is expired")
 
 _cleanups = Tasks()
+_searches: WeakValueDictionary[tuple[Batcher, str, bytes, bool], asyncio.Lock] = WeakValueDictionary()
 
 
 class Ticket(NamedTuple):
@@ -138,8 +140,20 @@ class LockQueue:
     async def _watch(self, start: bytes, end: bytes) -> EventSource:
         return await self._call.service.watch(self._call.keyspace, start, end, timeout_ms=self._call.timeout_ms)
 
-    async def _select(self, part: Range) -> tuple[KeyValue | None, int]:
-        """The first key by create revision, over all the parts in which a long queue is read."""
+    async def _select(self, read: Range) -> tuple[KeyValue | None, int]:
+        """The first key by create revision, and the revision that was read.
+
+        Every contender searches the whole queue, so those of a long one take turns. Otherwise thousands of searches
+        would stand before the keyspace's other long work. Newcomers have their own turns, so they delay no handover.
+        """
+        ranged = await self._batcher.read(self._call, read)
+        if ranged.cursor is None:
+            return next(iter(ranged.items), None), read.revision or ranged.revision
+        line = self._batcher, self._call.keyspace, self._start, self._waited
+        async with _searches.setdefault(line, asyncio.Lock()):
+            return await self._search(read)
+
+    async def _search(self, part: Range) -> tuple[KeyValue | None, int]:
         found: list[KeyValue] = []
         ranged, slices = await self._batcher.read(self._call, part), self._call.slices()
         while True:

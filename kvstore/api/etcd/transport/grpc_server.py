@@ -74,7 +74,7 @@ class GrpcServer:
                 call = self._endpoint.call(method, text, connection.transport, require_leader=require_leader)
                 if method.direct is not None:
                     connection.calls[path] = token, call
-            if connection.is_full():
+            if connection.is_full() or connection.has_too_many_streams():
                 raise errors.shed(call)
         except Exception as error:
             refusal = self.translate(error)

@@ -36,6 +36,7 @@ from kvstore.transport.quiet_log import QuietLog
 logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 4_096
+MANY_STREAMS = 128
 HEADER_BYTES_MAX = 16 * KIB  # a request with more is refused
 DECODED_HEADER_BYTES_MAX = 256 * KIB  # more ends the connection, because skipping headers would corrupt its HPACK table
 CONNECTION_BYTES_MAX = 128 * MIB
@@ -106,6 +107,7 @@ class Http2Server:
         self.release = release
         self.connections: dict[Http2Connection, None] = {}
         self.pool = pool
+        self.streams = Pool(pool.total * 2 // 3)  # counts the streams' own bytes again; see `has_too_many_streams`
         self._due: list[Http2Connection] = []  # to be flushed
         self.warnings = QuietLog(logger)
         metrics.add_gauge("kvstore_etcd_open", self._counts)
@@ -211,6 +213,7 @@ class Http2Connection(asyncio.Protocol):
         self.exchanges: dict[int, Exchange] = {}
         self.held = 0  # by the exchanges
         self.charged = Hold(server.pool, "")  # as of the last flush
+        self._streams = Hold(server.streams, "")
         self.slot = slot
         self.turns: Turns | None = None  # of the latest gRPC call
         self.calls: dict[bytes, tuple[bytes, Call]] = {}  # by direct method: the token and context of its latest call
@@ -371,10 +374,23 @@ class Http2Connection(asyncio.Protocol):
         lane = BEGUN if self._unsent >= MIB else SMALL  # a client that does not read is refused first
         return total > CONNECTION_BYTES_MAX or self.charged.pool.admit(self.charged.keyspace, 0, lane) is None
 
+    def has_too_many_streams(self) -> bool:
+        """Streams can wait for hours, as for a lock. Connections with many therefore get a third of the pool for them,
+        which leaves part of the keyspace's half for other callers' large responses."""
+        if len(self.exchanges) < MANY_STREAMS or self._closed:
+            return False
+        self._charge(self.held + self._unsent)
+        if self._streams.pool.allows(self._streams.keyspace):
+            return False
+        self.charged.pool.shed += 1
+        return True
+
     def _charge(self, total: int) -> None:
         if self.turns is not None:
             self.charged.move(self.turns.keyspace)
+            self._streams.move(self.turns.keyspace)
         self.charged.resize(total)
+        self._streams.resize(STREAM_BYTES * len(self.exchanges))
 
     def unsent(self, exchange: Exchange) -> int:
         return self._h2.queued_body_size(exchange.id)
@@ -630,6 +646,7 @@ class Http2Connection(asyncio.Protocol):
             return
         self._closed = True
         self.charged.release()
+        self._streams.release()
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
         if self._writer is not None:
