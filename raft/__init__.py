@@ -36,6 +36,8 @@ Further rules for the driver:
   something waits for followers to apply.
 - After `defer_followers`, only the fastest quorum is sent each entry at once (raft/deferral). If one of its members
   stalls, commits wait for up to two ticks, unless the driver calls `resume_followers` sooner.
+- A driver of many groups can bound their entries in flight together, with `gate_batches` (raft/gate). After each
+  refusal it must eventually call `release_batches`.
 - With `shared_rounds`, read rounds collect support epochs (raft/support), which let `shared_read_index` skip later
   rounds. Keep one Support per peer node, call `offer_support` before stepping such a heartbeat, and call
   `withdraw_support` when a replica stops.

@@ -49,10 +49,11 @@ class BatchTurns:
 
     def admit(self, group: int, to_id: int, size: int) -> bool:
         """Implements `raft.gate.Admit` for a group."""
-        replica, stream = self._replicas[group], (group, to_id)
-        node = self._environment.node if to_id == NO_REPLICA else replica.node_of.get(to_id)
-        if node is None or (to_id == NO_REPLICA and replica.is_leader):
+        replica, stream = self._replicas.get(group), (group, to_id)
+        if replica is None or (to_id == NO_REPLICA and replica.is_leader):
             return True
+        if (node := self._environment.node if to_id == NO_REPLICA else replica.node_of.get(to_id)) is None:
+            return True  # the message will be dropped
         if (destination := self._destinations.get(node)) is None:
             destination = self._destinations[node] = _Destination()
         if self._called.pop(stream, None) is None:

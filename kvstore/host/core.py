@@ -111,7 +111,7 @@ class HostCore:
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
         self._batch_turns = BatchTurns(environment, self.replicas, self.mark)
-        self._lease_memory = LeaseMemory(environment.memory.leases, self.replicas)
+        self._lease_memory = LeaseMemory(environment, self.replicas)
         self._result_trim = ResultTrim(environment, self.replicas, self.mark)
         self.upkeep = Upkeep(environment, self.replicas, self.mark)
         self.commit_piggyback = CommitPiggyback()

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from kvstore.base.pool import Pool
+from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 
 COUNT_MS = 250
@@ -18,14 +18,16 @@ LEASE_BYTES = 400
 class LeaseMemory:
     """One per node. It counts again from time to time, so splits, snapshots and removals need not report to it."""
 
-    def __init__(self, pool: Pool, replicas: Mapping[int, Replica]) -> None:
-        self._pool = pool
+    def __init__(self, environment: Environment, replicas: Mapping[int, Replica]) -> None:
+        self._pool = environment.memory.leases
+        self._metrics = environment.metrics
         self._replicas = replicas
         self._counted: Counter[int] = Counter()  # by keyspace
         self._count_at_ms = 0
+        self._steady_at: int | None = None  # the number of commits when a count last found no change
 
     def tick(self, now_ms: int) -> None:
-        if now_ms < self._count_at_ms:
+        if now_ms < self._count_at_ms or self._metrics.commits == self._steady_at:
             return
         self._count_at_ms = now_ms + COUNT_MS
         counted: Counter[int] = Counter()
@@ -34,4 +36,5 @@ class LeaseMemory:
                 counted[replica.state.descriptor.keyspace] += len(replica.lease_clock.countdown.queue)
         for keyspace in counted.keys() | self._counted.keys():
             self._pool.add(keyspace, LEASE_BYTES * (counted[keyspace] - self._counted[keyspace]))
+        self._steady_at = self._metrics.commits if counted == self._counted else None
         self._counted = counted
