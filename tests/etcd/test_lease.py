@@ -136,6 +136,25 @@ def test_the_contenders_of_a_long_queue_search_it_in_turn_and_win_in_order(etcd,
             released = etcd.call("Unlock", key=key).header.revision
 
 
+def test_an_observer_waits_for_memory_before_it_copies_a_large_value(etcd_cluster, prefix):
+    pool, name, values = (
+        etcd_cluster.memory("n1").responses,
+        prefix + b"vote",
+        [bytes([one]) * 100_000 for one in b"ab"],
+    )
+    with GrpcClient(etcd_cluster.etcd_address("n1")) as etcd, GrpcClient(etcd_cluster.etcd_address("n2")) as other:
+        leader = other.call("Campaign", name=name, lease=grant(other), value=values[0]).leader
+        with started(etcd, "Observe", name=name) as observer:
+            assert observer.receive().kv.value == values[0]
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(pool, "total", 90_000)
+                for value in (values[1], b"small"):
+                    other.call("Proclaim", leader=leader, value=value)
+                eventually(lambda: pool._waiting)
+            etcd.call("Range", key=name)  # releasing its memory wakes the observer
+            assert [observer.receive().kv.value for _ in range(2)] == [values[1], b"small"]
+
+
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")
 def test_a_lock_of_the_go_client_excludes_the_service(etcd_cluster, etcd, prefix, changes):
     name = prefix + b"lock"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 
 from kvstore.api.etcd import errors
@@ -13,8 +13,11 @@ from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.lock import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError, ShareExceeded
-from kvstore.operations.etcd import KeyValue, NestedTxn, Update
+from kvstore.base.memory import UNMETERED_BYTES
+from kvstore.base.pool import Pool
+from kvstore.operations.etcd import NestedTxn, Update
 from kvstore.operations.leases import RevokeLease
+from kvstore.wire.events import Event
 
 NO_LEADER = errors.EtcdError(Status.UNKNOWN, "election: no leader")
 NOT_LEADER = errors.EtcdError(Status.UNKNOWN, "election: not leader")
@@ -77,29 +80,58 @@ async def _observe(batcher: Batcher, call: Call, stream: Stream) -> None:
     """Reports every leader and proclamation in order. After a temporary error, it continues with the current one."""
     request = await stream.receive() or pb.LeaderRequest()
     queue = LockQueue(batcher, call, request.name)
-    leader: KeyValue | None = None
-
-    async def report(revision: int) -> int:
-        nonlocal leader
-        previous = leader
-        leader, revision = await queue.head(revision)
-        if leader is not None and leader != previous:
-            stream.send(pb.LeaderResponse(header=call.header(revision), kv=key_value(leader)))
-            await stream.drain()
-        return revision
-
+    observer = _Observer(queue, call, stream, batcher.memory.responses)
     opened = False
     while True:
         try:
             with closing(await queue.watch()) as watch:
                 opened = True
-                seen = await report(0)
+                seen = await observer.report(0, 0)
                 while True:
-                    for event in await watch.next():
-                        concerns_leader = event.type != "progress" and (leader is None or event.key == leader.key)
-                        if concerns_leader and event.mod_revision > seen:
-                            seen = await report(event.mod_revision)
+                    for key, revision, size in _without_values(await watch.next()):
+                        if revision > seen and observer.key in (None, key):
+                            seen = await observer.report(revision, size)
         except (RpcError, KVError) as error:
             if isinstance(error, ShareExceeded) and not opened:  # the keyspace's limit on watches
                 raise
             await pause_or_raise(call, error)
+
+
+def _without_values(events: list[Event]) -> list[tuple[bytes, int, int]]:
+    return [(one.key, one.mod_revision, len(one.value or b"")) for one in events if one.type != "progress"]
+
+
+class _Observer:
+    """Invariant: it has a copy of a large value only while the pool is charged for it. All observers wake at once."""
+
+    def __init__(self, queue: LockQueue, call: Call, stream: Stream, pool: Pool) -> None:
+        self._queue = queue
+        self._call = call
+        self._stream = stream
+        self._pool = pool
+        self.key: bytes | None = None  # of the leader that was last reported
+        self._proclaimed = 0  # the revision of its value
+
+    async def report(self, revision: int, size: int) -> int:
+        """Send the leader at this revision if it is news, and return the revision that was read. `size` is that of its
+        value, as far as it is known."""
+        while True:
+            hold = await self._pool.wait(self._call.keyspace, None, size) if size > UNMETERED_BYTES else None
+            with hold or nullcontext():
+                read, larger = await self._send(revision, max(size, UNMETERED_BYTES))
+                if not larger:
+                    await self._stream.drain()
+                    return read
+            size = larger
+
+    async def _send(self, revision: int, size_max: int) -> tuple[int, int]:
+        """The revision that was read, and the size of a value that was too large to send, or 0."""
+        leader, revision = await self._queue.head(revision)
+        if leader is None:
+            self.key = None
+        elif (leader.key, leader.mod_revision) != (self.key, self._proclaimed):
+            if len(leader.value) > size_max:
+                return revision, len(leader.value)
+            self.key, self._proclaimed = leader.key, leader.mod_revision
+            self._stream.send(pb.LeaderResponse(header=self._call.header(revision), kv=key_value(leader)))
+        return revision, 0

@@ -149,6 +149,7 @@ class LockQueue:
         ranged = await self._batcher.read(self._call, read)
         if ranged.cursor is None:
             return next(iter(ranged.items), None), read.revision or ranged.revision
+        del ranged  # it may hold a large value
         line = self._batcher, self._call.keyspace, self._start, self._waited
         async with _searches.setdefault(line, asyncio.Lock()):
             return await self._search(read)
