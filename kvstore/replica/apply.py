@@ -271,7 +271,7 @@ def _answer(
             if DELETING in results:
                 replica.lock_waits.await_delete(request)
             else:
-                replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
+                replica.lock_waits.answer(request, Results(request.frame_id, stamp, results), state.deletion)
         else:
             request.answer(Results(request.frame_id, stamp, results))
         request.write = RELEASED

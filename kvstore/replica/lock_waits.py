@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, SMALL_BYTES
+from kvstore.base.errors import Code, ShareExceeded
+from kvstore.base.limits import KIB, LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, SMALL_BYTES
 from kvstore.base.pool import Hold
 from kvstore.operations import Failure, Mutation, ReadOperation, encode
 from kvstore.operations.traits import Access, footprint
@@ -26,12 +27,17 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, ReadRequest, WriteRequest
 from kvstore.state.command import DecodedWrite, Write
-from kvstore.state.deletion import LOCK_ID
+from kvstore.state.deletion import LOCK_ID, Deletion
 from kvstore.state.locks import LOCKED, AccessSet, Locks, wanted_by
 from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Refused, Results
 
 DELETERS_MAX = 4  # one caller's attempts; it no longer waits for the earlier ones
+DELETE_WAITERS_DIVISOR = 16
+WAITING_OPERATION_BYTES = 4 * KIB  # what its front end holds besides its data
+TOO_MANY_WAIT = Failure(
+    int(Code.OVERLOADED), "Too many requests wait for a large delete of these keys.", reason=ShareExceeded.reason
+)
 
 _Rank = tuple[int, bytes]
 _PLAIN: _Rank = (-1, b"")  # before every attempt
@@ -67,17 +73,28 @@ class LockWaits:
         self._held = Hold(environment.memory.requests, 0)  # the waiting writes
         self._releases = -1  # `Locks.releases` at the last wake
 
-    def answer(self, request: ReadRequest | WriteRequest, answer: Results) -> None:
+    def answer(self, request: ReadRequest | WriteRequest, answer: Results, deletion: Deletion | None) -> None:
         """Send the answer, or hold the request if some of its operations met a lock."""
         blocked = answer.results.count(LOCKED)
         if not blocked or (isinstance(request, WriteRequest) and request.resumed):
             request.answer(answer)
+            return
+        if deletion is not None and deletion.concurrent is not None and self._is_crowded():
+            self._environment.metrics.lock_refusals += blocked
+            results = [TOO_MANY_WAIT if one is LOCKED else one for one in answer.results]
+            request.answer(msgspec.structs.replace(answer, results=results))
             return
         self._environment.metrics.lock_waits += blocked
         now_ms = self._environment.clock.boot_ms()
         limit_ms = LOCK_WAIT_MS if blocked == len(answer.results) else LOCK_WAIT_MIXED_MS
         until_ms = now_ms + min(limit_ms, (request.deadline_ms - now_ms) // 2)
         self._hold(_Waiter(request, answer, request.write if isinstance(request, WriteRequest) else None, until_ms))
+
+    def _is_crowded(self) -> bool:
+        """Requests that wait for a large delete hold memory for seconds, also in the nodes that retry them. They get a
+        small part of the pool, or they would shut out the keyspace's other requests."""
+        weight = sum([one.size + WAITING_OPERATION_BYTES * len(one.answer.results) for one in self.waiters])
+        return weight * DELETE_WAITERS_DIVISOR > self._held.pool.total
 
     def await_delete(self, request: WriteRequest) -> None:
         """Hold a request that began a large delete, or repeats it, until that or the request's deadline ends."""

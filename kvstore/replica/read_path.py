@@ -240,7 +240,7 @@ def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], 
         replica.environment.metrics.reads_stale += count
         answer = Results(request.frame_id, replica.stamp_now(), results, state.applied_index, age_ms)
     if may_wait and state.locks.parts:
-        replica.lock_waits.answer(request, answer)
+        replica.lock_waits.answer(request, answer, state.deletion)
     else:
         request.answer(answer)
 

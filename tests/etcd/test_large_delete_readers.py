@@ -11,11 +11,12 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.host import increment_source
+from kvstore.replica import lock_waits
 from kvstore.replica.maintainer import Maintainer
 from kvstore.state import history_reads, large_delete, nested
 from kvstore.testing.polling import eventually
 from tests.backup.programs import MAIN
-from tests.etcd.clients import GatewayClient, GrpcClient
+from tests.etcd.clients import GatewayClient, GrpcClient, Refused
 from tests.etcd.servers import EtcdCluster
 
 pytestmark = pytest.mark.slow
@@ -144,6 +145,22 @@ def test_a_writer_of_other_keys_and_its_watcher_do_not_wait(scene):
         assert min(one.result().header.revision for one in inside) == revision + 1 == seen[-1] + 2
         events = watch.receive().events[: len(KEYS)]
         assert [(one.kv.key, one.kv.mod_revision) for one in events] == [(key, revision) for key in KEYS]
+
+
+def test_requests_beyond_a_small_part_of_the_pool_are_refused_instead_of_waiting(scene, monkeypatch):
+    monkeypatch.setattr(lock_waits, "DELETE_WAITERS_DIVISOR", 1 << 40)
+    monkeypatch.setattr(lock_waits, "LOCK_WAIT_MS", 60_000)
+    deleting = scene.begin()
+    replicas = [one for node in scene.cluster.nodes.values() for one in list(node.host.core.replicas.values())]
+    with SyncClient(scene.cluster.endpoints, keyspace="etcd") as kv:
+        first = scene.pool.submit(kv.put, "k1", "waits")
+        eventually(lambda: any(one.lock_waits.waiters for one in replicas))
+        for method in ("Put", "Range"):
+            with pytest.raises(Refused, match="too many requests"):
+                scene.etcd.call(method, key=b"k2")
+        scene.etcd.call("Put", key=b"other")
+        scene.paused = False
+        assert first.result() == deleting.result().header.revision + 1
 
 
 def test_backups_and_the_archive(scene, tmp_path):

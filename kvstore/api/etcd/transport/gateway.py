@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 BODY_BYTES_MAX = 3 * MIB  # the largest request takes 2 MiB as base64
+PARSED_VALUE_BYTES = 256
 PARSED_BYTES_MAX = 1 * MIB  # the objects of the largest transaction, apart from its keys and values
 WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
 STOP_SECONDS = 1.0  # for unary calls in flight to finish
@@ -155,7 +156,8 @@ class _Gateway:
         slices, decoding = call.slices(), gateway_json.decode(method.request, body)
         if gateway_json.is_cheap(body):
             return await method.unary(call, await slices.run(decoding))
-        size = 2 * len(body) + min(PARSED_BYTES_MAX, 32 * len(body))  # the body, its values and their objects
+        objects = min(PARSED_BYTES_MAX, 32 * len(body), PARSED_VALUE_BYTES * sum(map(body.count, b",:[{")))
+        size = 2 * len(body) + objects  # the body, its values and their objects
         with _take(self._memory.requests, call, size, BULK, errors.TOO_MANY_REQUESTS):
             async with self._decoding.setdefault("" if method.public else call.keyspace, asyncio.Lock()):
                 await slices.next()
