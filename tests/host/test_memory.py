@@ -112,11 +112,13 @@ async def test_a_refused_request_is_freed_without_a_garbage_collection():
 
 
 @simulated
-async def test_the_shards_of_a_node_share_what_may_be_in_flight():
-    async with World(more=60, memory_bytes=BUDGET_BYTES_MIN) as world:
+async def test_the_budget_limits_what_is_in_flight_to_a_stalled_follower():
+    async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
         leader = await world.leader()
         follower = world.others(leader)[0]
         follower.disk.latency = lambda: 30.0
-        for _ in range(40):
+        await asyncio.sleep(2)  # for the peers' vitals, which tell the leader how many share the follower's memory
+        for _ in range(100):
             await leader.put(b"k", bytes(100_000))
-        assert 200_000 < follower.host.environment.log_store.queued_bytes < 500_000
+        half = follower.environment.memory.batch_bytes_max // 2
+        assert half - 200_000 < follower.host.environment.log_store.queued_bytes < half + 100_000
