@@ -319,6 +319,23 @@ async def test_a_stream_flood_is_spread_over_iterations_and_refused(server):
     assert client.ended[streams[-1]] == ngh2.ErrorCode.REFUSED_STREAM
 
 
+async def test_one_large_response_each_costs_only_slow_readers_their_connections(server, monkeypatch):
+    monkeypatch.setattr(http2, "SLOW_READ_SECONDS", 60)
+    server.pool.total = 8 * MIB
+    clients = [Client(server) for _ in range(16)]
+    for client in clients:
+        client.start("/large")
+        client.protocol.data_received(client.h2.data_to_send())
+    for _ in range(20):
+        await asyncio.sleep(0)
+    assert 4 * MIB < server.pool.used <= server.pool.total
+    assert server.metrics.etcd_connections_dropped == 0
+    monkeypatch.setattr(http2, "SLOW_READ_SECONDS", 0)
+    stream = (prompt := Client(server)).start("/echo", message(500 * KIB))
+    await prompt.settle()
+    assert prompt.status(stream) == Status.OK
+
+
 async def test_waiting_streams_leave_room_for_other_connections_and_their_responses(server):
     greedy, other = Client(server), Client(server)
     streams = greedy.protocol._server.streams

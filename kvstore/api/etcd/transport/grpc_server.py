@@ -36,7 +36,7 @@ _NO_CALL: tuple[None, Any] = None, None
 _DEADLINE = errors.EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 _TRUNCATED = errors.EtcdError(Status.INTERNAL, "grpc: the request ended before a complete message")
 _NOT_UNARY = errors.EtcdError(Status.INTERNAL, "grpc: this method takes exactly one message")
-_UNREAD = errors.EtcdError(Status.UNAVAILABLE, "kvstore: response dropped: this connection has too much unread data")
+_UNREAD = errors.EtcdError(Status.UNAVAILABLE, "kvstore: response dropped: clients have too much unread data")
 
 
 def refuse(connection: Http2Connection, stream_id: int, error: RpcError) -> Exchange:
@@ -153,7 +153,7 @@ class _Rpc(Exchange):
         error.__traceback__ = None  # its frames hold the request, and may be in a reference cycle
 
     def _send_pieces(self, pieces: list[bytes]) -> None:
-        if (size := sum(map(len, pieces))) > STREAM_BYTES and self.connection.is_full():
+        if (size := sum(map(len, pieces))) > STREAM_BYTES and self.connection.is_full(size):
             self._fail(_UNREAD())
             return
         self.call.counts.sent_bytes += size
@@ -177,7 +177,7 @@ class _Rpc(Exchange):
     def _charge(self, size: int) -> None:
         """Hold the memory of a decoded request. Raises RpcError."""
         self.hold(size)
-        if size > STREAM_BYTES and self.connection.is_full():
+        if size > STREAM_BYTES and self.connection.is_full(size):
             self.hold(-size)
             raise errors.shed(self.call)
 
@@ -252,7 +252,7 @@ class _Unary(_Rpc):
         if len(buffer) > size:
             raise _NOT_UNARY()
         if not self.received_all:
-            if self.connection.is_full():
+            if self.connection.is_full(size):
                 raise errors.shed(self.call)
             if len(buffer) > _LARGE_BYTES:
                 self.connection.request_window(self)

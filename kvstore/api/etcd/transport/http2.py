@@ -29,6 +29,7 @@ from kvstore.api.http.connection_slots import SlotHolder
 from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.long_work import Slices
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BEGUN, SMALL, Hold, Pool
 from kvstore.transport.quiet_log import QuietLog
@@ -43,6 +44,7 @@ CONNECTION_BYTES_MAX = 128 * MIB
 STREAM_BYTES = 8 * KIB  # charged for a stream's own objects
 SEND_QUEUE_BYTES = 256 * KIB  # a stream has room below this
 UPLOADS_MAX = 16  # requests per connection that may exceed the initial window at once
+SLOW_READ_SECONDS = 1.0
 STALL_SECONDS = 30.0
 IDLE_SECONDS = 300.0
 CHECK_SECONDS = 5.0
@@ -220,6 +222,7 @@ class Http2Connection(asyncio.Protocol):
         self.decoding = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
         self._unsent = 0
+        self._large_since = inf  # when its backlog of large messages began
         self._server = server
         self._accept = accept
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
@@ -365,14 +368,25 @@ class Http2Connection(asyncio.Protocol):
 
     # -- output
 
-    def is_full(self) -> bool:
-        """Whether to refuse new work. The node's total is otherwise updated only once per loop iteration."""
+    def is_full(self, size: int = 0) -> bool:
+        """Whether to refuse new work, which is a message of `size` bytes if that is known. Many connections with one
+        large message each would overdraw the pool, which costs them all their streams."""
         total = self.held + self._unsent
-        if total < MIB or self._closed:
+        if (total < MIB and size <= UNMETERED_BYTES) or self._closed:
             return False
         self._charge(total)
         lane = BEGUN if self._unsent >= MIB else SMALL  # a client that does not read is refused first
-        return total > CONNECTION_BYTES_MAX or self.charged.pool.admit(self.charged.keyspace, 0, lane) is None
+        pool, keyspace = self.charged.pool, self.charged.keyspace
+        if total < MIB and not pool.allows(keyspace, 0, lane):
+            others = self._server.connections
+            if any(one._hoards(size) for one in others):  # the message passes, and an overdraft closes the largest
+                return False
+        return total > CONNECTION_BYTES_MAX or pool.admit(keyspace, 0, lane) is None
+
+    def _hoards(self, size: int) -> bool:
+        """Whether it holds much more than a message of this size, or is slow to read a large one."""
+        is_slow = self._unsent > UNMETERED_BYTES and self.loop.time() - self._large_since > SLOW_READ_SECONDS
+        return is_slow or self.charged.amount > size + MIB
 
     def has_too_many_streams(self) -> bool:
         """Streams can wait for hours, as for a lock. Connections with many therefore get a third of the pool for them,
@@ -420,6 +434,10 @@ class Http2Connection(asyncio.Protocol):
                 if data:
                     h2.send_data(stream_id, data)
                     self._unsent += len(data)
+                    if len(data) > UNMETERED_BYTES:  # the node's total is otherwise updated once per loop iteration
+                        self._charge(max(self.charged.amount, self.held + self._unsent))
+                        if self._unsent - len(data) <= UNMETERED_BYTES:
+                            self._large_since = self.loop.time()
                     if trailers is None or len(data) > _SEQUENTIAL_BYTES:
                         self._interleave(exchange, len(data))
                 if trailers:
