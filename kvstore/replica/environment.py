@@ -35,6 +35,7 @@ from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
 
 BULK_MEMTABLE_PART = 0.875  # bulk writes stop here, which leaves the rest to small ones
+JOINED_PART = 0.75  # of that rest, for small writes in large frames
 MEMTABLE_OVERSHOOT_BYTES = 16 * MIB  # a few entries that were short, but moved many deleted values to history
 SMALL_WRITE_BYTES = 512  # of a key and its history in the memory table, besides their text
 
@@ -209,17 +210,18 @@ class Environment:
         bytes_max = self.memory.table_bytes_max
         return store.table_bytes > part * bytes_max or store.table_commands > part * MEMTABLE_COMMANDS_MAX
 
-    def admit_to_full_memtable(self, lane: int, operations: int, size: int) -> bool:
-        """For a write that finds no room for bulk work.
+    def admit_to_full_memtable(self, lane: int, operations: int, size: int, *, is_joined: bool = False) -> bool:
+        """For a write that finds no room for bulk work. `is_joined`: small writes that a client has sent together.
 
         Invariant: small writes get their part even if other entries have overshot theirs. The effect of a delete is not
                    known before it is applied, and followers must apply what other nodes have admitted.
         """
-        if lane != SMALL:
-            return not self.memtable_is_full(lane)
         store, bytes_max = self.state_store, self.memory.table_bytes_max
+        allowance = (1 - BULK_MEMTABLE_PART) * bytes_max
+        if lane != SMALL and not (is_joined and self.crowded_bytes + size < JOINED_PART * allowance):
+            return not self.memtable_is_full(lane)
         may_overshoot = (
-            self.crowded_bytes < (1 - BULK_MEMTABLE_PART) * bytes_max
+            self.crowded_bytes < allowance
             and store.table_bytes < bytes_max + MEMTABLE_OVERSHOOT_BYTES
             and store.table_commands <= MEMTABLE_COMMANDS_MAX
         )

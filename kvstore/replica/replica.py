@@ -24,6 +24,7 @@ from kvstore.base.limits import (
     FRAME_COST_MAX,
     OUTCOME_AHEAD_MS,
     OUTCOMES_AHEAD_MAX,
+    SMALL_BYTES,
     WITNESS_LOG_BYTES_MAX,
 )
 from kvstore.base.pool import BULK, RENEWAL
@@ -61,6 +62,7 @@ from raft import Entry, RaftError, RawNode, Role, Status
 logger = logging.getLogger(__name__)
 
 _LEADER = Role.LEADER  # looking up an enum member costs as much as a call
+QUIET_SHARD_DIVISOR = 16  # a shard is quiet while its new keys take less than this part of the memory table
 _PLAIN = traits.TRAITS[Put]
 
 HELD_TIMEOUTS_MAX = 10
@@ -368,10 +370,18 @@ class Replica:
             return refusal(frame.id, Code.OVERLOADED, "too many writes are queued")
         if heavy and not self.proposals.backlog.admits_heavy(environment.clock.boot_ms()):
             return refusal(frame.id, Code.OVERLOADED, "the shard pauses between operations that touch many keys")
-        crowded = lane < RENEWAL and environment.memtable_is_full(BULK)
-        if crowded and not environment.admit_to_full_memtable(lane, len(operations), len(frame.operations)):
-            return refusal(frame.id, Code.OVERLOADED, "too many writes are waiting to be flushed")
+        if lane < RENEWAL and environment.memtable_is_full(BULK):
+            count, size = len(operations), len(frame.operations)
+            if not environment.admit_to_full_memtable(lane, count, size, is_joined=self._is_joined(operations, size)):
+                return refusal(frame.id, Code.OVERLOADED, "too many writes are waiting to be flushed")
         return None
+
+    def _is_joined(self, operations: Sequence[Mutation], size: int) -> bool:
+        """Whether these are small writes to a shard that has not filled the memory table. A client joins them in one
+        frame after any delay. Refusing that as bulk work would delay them more, and so on until they time out."""
+        assert self.state is not None
+        is_quiet = self.state.unflushed_bytes * QUIET_SHARD_DIVISOR < self.environment.memory.table_bytes_max
+        return is_quiet and size <= len(operations) * SMALL_BYTES and traits.PLAIN.issuperset(map(type, operations))
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
         """Queue a split or merge step, or refuse it definitely."""

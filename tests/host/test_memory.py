@@ -11,7 +11,7 @@ from kvstore.base.pool import SMALL
 from kvstore.operations import Put
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.wire.stream import Results
-from tests.replica.world import World, simulated
+from tests.replica.world import FIRST_MORE, World, simulated
 
 VALUE = bytes(MIB // 2)
 
@@ -60,6 +60,22 @@ async def test_a_leader_refuses_writes_but_still_renews_leases():
         assert 50 < sum(isinstance(one, Results) for one in answers) < 90, "small writes get an eighth of the limit"
         assert answers[-1].code == Code.OVERLOADED
         assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
+
+
+@simulated
+async def test_small_writes_in_one_frame_get_most_of_that_part_unless_their_shard_filled_the_table():
+    async with World(nodes=1, more=1, memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        stall_flushes(leader)
+        for number in range(8):
+            await leader.put(b"%d" % number, VALUE, shard=FIRST_MORE)
+        leader.environment.memory.table_bytes_max = 4 * MIB
+        joined = [Put(number, b"%d" % number, bytes(1_000)) for number in range(20)]
+        assert (await leader.mutate(*joined, shard=FIRST_MORE)).code == Code.OVERLOADED
+        assert (await leader.put(b"large", bytes(20_000))).code == Code.OVERLOADED
+        answers = [await leader.mutate(*joined) for _ in range(20)]
+        assert 10 < sum(isinstance(one, Results) for one in answers) < 15
+        assert isinstance(await leader.put(b"k", b"v"), Results)
 
 
 @simulated
