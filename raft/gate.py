@@ -7,7 +7,6 @@ Invariant: the gate only delays batches, so it cannot affect safety. Heartbeats 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 
 Admit = Callable[[int, int], bool]
@@ -17,7 +16,7 @@ Admit = Callable[[int, int], bool]
 class BatchGate:
     __slots__ = ("_admit", "free_bytes", "held")
 
-    def __init__(self, admit: Admit = lambda _to, _size: True, free_bytes: int = sys.maxsize) -> None:
+    def __init__(self, admit: Admit = lambda _to, _size: True, free_bytes: int = 1 << 62) -> None:
         self._admit = admit
         self.free_bytes = free_bytes  # this much may be pending for a destination without asking
         self.held: tuple[int, ...] = ()  # the refused destinations, whose entries are not read again meanwhile
