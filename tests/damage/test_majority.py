@@ -10,7 +10,9 @@ import lmdb
 import pytest
 
 from kvstore.base.errors import Conflict, Invalid, NotLeader, StartRefused, Timeout, Unavailable
+from kvstore.base.health import Ailment
 from kvstore.base.limits import KIB
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.log.journaled_env import LeftInJournal
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -129,7 +131,24 @@ async def test_a_lower_replication_factor_does_not_remove_the_last_intact_replic
         await until(lambda: voters() == 2 or any(findings(cluster, name).findings for name in damaged), seconds=90)
         assert voters() == 3
         await cluster.start(intact)
-        assert await kv.get("key", timeout=120) == text  # the removal takes the leadership from it until it times out
+        assert await kv.get("key") == text
+
+
+async def test_a_removal_does_not_hand_the_leadership_to_a_damaged_replica():
+    async with holding_a_key(3) as (cluster, kv, (intact, *damaged), text):
+        host = cluster.nodes[intact].host
+        await cluster.nodes[intact].admin.placement.set_settings({"rebalance": False})
+        for name in damaged:
+            cluster.nodes[name].host.repairs.ask_leader = lambda _: None  # so that no repair comes first
+            flip(cluster.folder / name, text)
+            assert not await cluster.nodes[name].host.snapshots.verify(replica_on(cluster, name))
+        peers = host.environment.health.peers
+        await until(lambda: sum(Ailment.DAMAGE in one.ailments for one in peers.values()) == 2 and host.leads(SHARD))
+        term = replica_on(cluster, intact).raw.term
+        with pytest.raises(Unavailable, match="until another one is intact"):
+            await ReplicaChange(host, SHARD, timeout_seconds=10).remove(host.environment.node)
+        assert await kv.get("key") == text
+        assert replica_on(cluster, intact).raw.term == term
 
 
 @pytest.mark.parametrize("way", ["remove_node", "remove_host"])

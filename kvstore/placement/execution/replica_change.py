@@ -14,12 +14,13 @@ import logging
 from typing import NoReturn
 
 from kvstore.base.errors import Conflict, NotFound, NotLeader, Unavailable
+from kvstore.base.health import Ailment
 from kvstore.base.shards import Replica as ReplicaPlace
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
 from kvstore.host.driver import HostDriver
 from kvstore.replica.membership import ConfContext, encode_context, id_of_addition
 from kvstore.replica.replica import Replica
-from raft import ConfChange, ConfChangeKind, ConfChangeSingle, ConfTransition, RaftError
+from raft import ConfChange, ConfChangeKind, ConfChangeSingle, ConfTransition, ProgressState, RaftError
 
 logger = logging.getLogger(__name__)
 
@@ -91,8 +92,21 @@ class ReplicaChange:
             await self._change(ConfChangeSingle(ConfChangeKind.REMOVE, place.replica_id))
 
     def _hand_over(self) -> NoReturn:
-        replica = self._leader()
-        replica.transfer_away()
+        """Invariant: a node with damage never takes over. It would serve errors, and needs this copy for its rebuild.
+        Nor does a replica that waits for a snapshot, because each failed attempt blocks writes."""
+        replica, peers = self._leader(), self._host.environment.health.peers
+        damaged = {node for node, vitals in peers.items() if Ailment.DAMAGE in vitals.ailments}
+        unfit = {
+            peer
+            for peer, progress in replica.raw.status().progress.items()
+            if replica.node_of.get(peer) in damaged or progress.state == ProgressState.SNAPSHOT
+        }
+        if unfit and unfit.issuperset(replica.raw.voter_peers):
+            raise Unavailable(
+                f"shard {self._group} keeps its leader's replica until another one is intact and up to date; "
+                "run `kvctl doctor`"
+            )
+        replica.transfer_away(but=unfit)
         self._host.mark(replica)
         raise NotLeader("the replica to be removed is the leader and is transferring leadership; try again")
 
