@@ -86,8 +86,8 @@ class Etcd(Workload):
             return self._seen(op.key, *await self._client.get(op.key))
         if op.f == "scan":
             past = max(1, self._revision - self.rng.randrange(PAST_REVISIONS)) if op.value else 0
-            revision, records = await self._client.scan(OBJECTS, PAGE_KEYS, past)
-            return [revision, [list(one) for one in records]]
+            revision, records, more = await self._client.scan(OBJECTS, PAGE_KEYS, past)
+            return [revision, [list(one) for one in records], more]
         if op.f == "clear":
             revision, deleted = await self._client.delete_prefix(OBJECTS)
             self._cache.clear()
@@ -147,7 +147,7 @@ class Etcd(Workload):
         deadline = self.clock() + DRAIN_SECONDS_MAX
         while True:
             leases = await self._client.leases()
-            revision, records = await self._client.scan(ROOT)
+            revision, records, _ = await self._client.scan(ROOT)
             busy = leases or any(one.lease for one in records) or any(one.reached < revision for one in self._watchers)
             if not busy or self.clock() > deadline:
                 watchers = [[segment.encode() for segment in one.segments] for one in self._watchers]

@@ -4,7 +4,7 @@
     put      key   value                [revision, succeeded, records, expected mod_revision]
     delete   key                        the same
     read     key                        [revision, records]
-    scan           whether in the past  [revision, records]
+    scan           whether in the past  [revision, records, whether an empty page had `more`]
     clear                               [revision, number of objects deleted]
     lease                               as in lease_check.py
     drain                               [revision, records, leases, highest compaction requested, segments by watcher]
@@ -193,6 +193,8 @@ def _result(one: Operation, output: Any, changes: Changes) -> Iterator[str]:
     keys = changes.keys(OBJECTS if one.f == "scan" else ROOT) if one.key is None else [str(one.key)]
     if [row[0] for row in rows] != sorted(found):
         yield "returned keys twice or out of order"
+    if one.f == "scan" and any(output[2:]):  # histories of earlier releases have no such field
+        yield "got an empty page that announced more keys"
     if one.f in WRITES:
         succeeded, expected = output[1], output[3]
         if succeeded:

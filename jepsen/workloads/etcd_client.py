@@ -123,16 +123,17 @@ class EtcdClient:
         response = await self._ask("KV/Range", pb.RangeRequest(key=key.encode()), pb.RangeResponse)
         return response.header.revision, [_record(kv) for kv in response.kvs]
 
-    async def scan(self, prefix: str, page_keys: int = 0, revision: int = 0) -> tuple[int, list[Record]]:
-        """Read all pages at one revision, by default the current one."""
+    async def scan(self, prefix: str, page_keys: int = 0, revision: int = 0) -> tuple[int, list[Record], bool]:
+        """Read all pages at one revision, by default the current one. The flag is the last page's `more`, which is
+        set only if that page was empty."""
         request = pb.RangeRequest(**_span(prefix), limit=page_keys, revision=revision)
         records: list[Record] = []
         while True:
             response = await self._ask("KV/Range", request, pb.RangeResponse)
             request.revision = request.revision or response.header.revision
             records += map(_record, response.kvs)
-            if not (response.more and response.kvs):  # the checker notices if an empty page hides keys
-                return request.revision, records
+            if not (response.more and response.kvs):
+                return request.revision, records, response.more
             request.key = response.kvs[-1].key + b"\0"
 
     async def swap(self, key: str, expected: int, value: str | None, lease: int = 0) -> tuple[int, bool, list[Record]]:

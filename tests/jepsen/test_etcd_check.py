@@ -53,6 +53,7 @@ def test_correct_histories_are_valid():
         ({"past": ("ok", "scan", None, True, [2, []])}, "had mod_revision 0 at revision 2"),
         ({"past": ("ok", "scan", None, True, [2, [B]])}, "had mod_revision 3 at revision 2"),
         ({"past": ("ok", "scan", None, True, [2, [A, A]])}, "twice or out of order"),
+        ({"past": ("ok", "scan", None, True, [2, [A], True])}, "an empty page that announced more"),
         ({"drain": drain([ROOT, 2, 4, EVENTS[1:], 0])}, "missed the change"),
         ({"drain": drain([ROOT, 3, 4, EVENTS, 0])}, "delivered the change"),
         ({"drain": drain([ROOT, 2, 4, [*EVENTS, EVENTS[-1]], 0])}, "repeated or reordered"),
