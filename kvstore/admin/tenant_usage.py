@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 REPORT_SECONDS_MAX = 7.0  # after this, a node's load is forgotten and followers' sizes replace a leader's
 IDLE_PART = 0.05  # of a rate limit: added to the nodes' demand, so that an idle node can admit its first requests
-LEASE_BYTES = 256  # counted towards the quota for each lease: about what its timer takes in a replica's memory
+LEASE_BYTES = 256  # counted towards the quota for each lease, so that the quota also bounds their number
 KEYSPACE_LEASES_MAX = 1_000_000  # bounds that memory for a keyspace without a quota, however many shards it has
 SMOOTHING_SECONDS = 1.0
 RATE_MIN = 0.01  # per second; a lower rate is left out of a report

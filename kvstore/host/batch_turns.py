@@ -89,12 +89,13 @@ class BatchTurns:
         self.is_crowded = any(one.waiting for one in self._destinations.values())
 
     def tick(self) -> None:
+        for node, destination in list(self._destinations.items()):
+            if not destination.waiting:
+                self._count(node, destination)
+                if not destination.sent_ms:
+                    del self._destinations[node]
         if self.is_crowded:
             self.call_next()
-        for node, destination in list(self._destinations.items()):
-            self._count(node, destination)
-            if not destination.sent_ms and not destination.waiting:
-                del self._destinations[node]
 
     def _fits(self, node: str, destination: _Destination, size: int) -> bool:
         environment = self._environment

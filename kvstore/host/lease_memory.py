@@ -12,7 +12,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 
 COUNT_MS = 250
-LEASE_BYTES = 400
+TIMER_BYTES = 400  # per lease
 
 
 class LeaseMemory:
@@ -35,6 +35,6 @@ class LeaseMemory:
             if replica.state is not None and replica.state.leases.timers.elapsed:
                 counted[replica.state.descriptor.keyspace] += len(replica.lease_clock.countdown.queue)
         for keyspace in counted.keys() | self._counted.keys():
-            self._pool.add(keyspace, LEASE_BYTES * (counted[keyspace] - self._counted[keyspace]))
+            self._pool.add(keyspace, TIMER_BYTES * (counted[keyspace] - self._counted[keyspace]))
         self._steady_at = self._metrics.commits if counted == self._counted else None
         self._counted = counted

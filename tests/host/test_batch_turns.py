@@ -73,5 +73,7 @@ async def test_shards_whose_entries_are_never_acknowledged_do_not_stop_the_other
 
         deaf.host.core._step = step_some
         await put_in_each(world)
+        await asyncio.sleep(0.5)
+        assert has_applied(deaf, first, GROUPS[ignored:]) == (ignored == 1), "eight ignored shards use up the room"
         seconds = 1 if ignored == 1 else 5 * batch_turns.FORGOTTEN_MS / 1_000
         await world.until(lambda: has_applied(deaf, first, GROUPS[ignored:]), seconds=seconds)

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.versions import ClusterVersion
-from kvstore.host.lease_memory import LEASE_BYTES
+from kvstore.host.lease_memory import TIMER_BYTES
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.replica.lease_clock import GRACE_MS, HOLD_MS_MAX, OUTAGES_MAX, Outage, extended_deadline, including
 from kvstore.state.leases import GRACES_MAX
@@ -235,12 +235,12 @@ async def test_the_memory_budget_limits_new_leases_until_others_end():
         leader.environment.cluster_version = ClusterVersion("0.3.0")
         pools = [node.environment.memory.leases for node in world.nodes.values()]
         for pool in pools:
-            pool.total = 8 * LEASE_BYTES
+            pool.total = 8 * TIMER_BYTES
         first = [GrantLease(lease, lease, 3_000) for lease in range(1, 8)]
         await leader.mutate(*first, session=SESSION)
         await asyncio.sleep(1)
         assert (await leader.mutate(*first, session=SESSION)).results == [3_000] * 7  # a retry
-        assert [pool.used for pool in pools] == [7 * LEASE_BYTES] * 3
+        assert [pool.used for pool in pools] == [7 * TIMER_BYTES] * 3
         grant = GrantLease(0, 9, 3_000)
         assert (await leader.mutate(grant)).reason == "quota_exceeded"
         assert (await leader.mutate(grant, RenewLease(0, 1))).code == Code.TOO_LARGE  # so that the client divides it
