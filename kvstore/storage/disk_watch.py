@@ -36,9 +36,11 @@ class _HasPath(Protocol):
 
 
 def disk_space(path: Path) -> tuple[int, int]:
-    """(free for this user, total) bytes of the file system."""
+    """(free for this user, total) bytes of the file system. As in the percentage of `df`, blocks that are reserved for
+    another user count neither as used nor towards the total."""
     found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+    reserved = max(0, found.f_bfree - found.f_bavail)
+    return found.f_bavail * found.f_frsize, (found.f_blocks - reserved) * found.f_frsize
 
 
 def free_bytes_wanted(path: Path) -> int:

@@ -5,6 +5,7 @@ Method: a told amount of free space, poll by poll.
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -95,3 +96,10 @@ def test_released_space_waives_the_margin(tmp_path: Path) -> None:
     disk.free = 5 * GIB
     watch.on_space_released()
     assert not watch.poll()
+
+
+def test_reserved_blocks_do_not_count_as_used(monkeypatch, tmp_path):
+    blocks, free, available = 1_000, 900, 300
+    found = os.statvfs_result((4096, 4096, blocks, free, available, 100, 100, 100, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: found)
+    assert disk_space(tmp_path) == (300 * 4096, 400 * 4096)  # `df` shows 25%
