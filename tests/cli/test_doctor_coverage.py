@@ -137,6 +137,21 @@ def test_memory_beyond_the_budget(used, expected):
 
 
 @pytest.mark.parametrize(
+    ("pool", "used", "shed", "warns"),
+    [
+        ("leases", 87, 1, True),
+        ("open_watches", 50, 1, True),
+        ("leases", 87, 0, False),
+        ("leases", 10, 1, False),
+        ("requests", 87, 1, False),
+    ],
+)
+def test_a_pool_that_stays_full(pool, used, shed, warns):
+    memory = {"pools": {pool: {"used_bytes": used, "size_bytes": 100, "shed": shed}}}
+    assert checks(having(statuses={"n2": {"memory": memory}})) == [("pool_full", WARNING)] * warns
+
+
+@pytest.mark.parametrize(
     ("counter", "count", "expected"),
     [
         ("connections_refused", 1, [("connections_refused", WARNING)]),

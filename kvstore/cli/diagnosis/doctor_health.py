@@ -14,6 +14,8 @@ from kvstore.cli.render import bytes_text, duration_text
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 CATCH_UP_SECONDS_BAD = 3_600  # a longer wait may be worse than the outage that the remedy takes
+CROWDED_POOL_PART = 0.45  # one keyspace's share can end at a half
+_LASTING_POOLS = {"leases": "leases", "open_watches": "watches"}  # the others empty by themselves
 _GIVES_WAY = "it passes its leaderships to healthier nodes, if there are any"
 _CLOCK_STEP = "on {node}: timedatectl status; chronyc tracking"
 
@@ -75,6 +77,16 @@ def memory(evidence: Evidence) -> Iterator[Finding]:
                 why="no pool limits shards, or the leases that other leaders grant; the kernel may kill the node",
                 next=["raise its --memory, or add nodes: docs/installing.md#memory"],
             )
+        for pool, things in _LASTING_POOLS.items():
+            row = sizes.get("pools", {}).get(pool)
+            if row and row["shed"] and (part := row["used_bytes"] / row["size_bytes"]) >= CROWDED_POOL_PART:
+                yield Finding(
+                    check="pool_full",
+                    level=WARNING,
+                    what=f"node {name} has refused new {things}, and its memory for them is {part:.0%} full",
+                    why="each keyspace has a share of that memory, and a retry fails until some of them end",
+                    next=[f"look for a client that leaks {things}", "or raise --memory: docs/installing.md#memory"],
+                )
 
 
 def clocks(evidence: Evidence) -> Iterator[Finding]:
