@@ -159,7 +159,7 @@ class Bystanders(OverRest):
         return [[row for one in self._holders for row in one.report(began)], watches, self._snapshots]
 
     async def _drain_etcd(self, client: EtcdClient, watcher: EtcdWatcher) -> list[Any]:
-        revision, stored = await client.scan(PREFIX)
+        revision, stored, _ = await client.scan(PREFIX)
         await self._until(lambda: watcher.reached >= revision)
         events, records = [], [(one.key, one.version, one.value) for one in stored]
         for segment in watcher.segments:
