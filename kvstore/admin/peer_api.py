@@ -180,7 +180,7 @@ class PeerClient:
         if self._session is None:
             # An operator step can hold a connection for a whole snapshot, so aiohttp's default limit of 100 could block
             # all other requests. Callers bound their own concurrency.
-            connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)
+            connector = self._dialer.connector(limit=0)
             self._session = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         connect = CONNECT_SECONDS * self._timeout_scale
         async with self._session.request(

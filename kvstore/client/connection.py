@@ -18,10 +18,9 @@ import aiohttp
 from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
-from kvstore.client.resolver import DaemonResolver
 from kvstore.client.tcp import ClosingConnector
 from kvstore.wire.channel import Channel, ChannelClosed, as_channel
-from kvstore.wire.framing import OFFER
+from kvstore.wire.framing import OFFER, naming
 from kvstore.wire.handshake import record_response, recorded_responses
 from kvstore.wire.plain_channel import dialed_channel
 
@@ -116,8 +115,10 @@ async def deliver(connection: Connection, on_message: Callable[[bytes], None]) -
 class WebSocketConnector:
     """Dials a node's `/v1/stream`. With `plain_framing=False`, the stream always remains a WebSocket."""
 
-    def __init__(self, credentials: Credentials | None = None, *, plain_framing: bool = True) -> None:
-        self._offer = OFFER if plain_framing else {}
+    def __init__(
+        self, credentials: Credentials | None = None, *, plain_framing: bool = True, keyspace: str = ""
+    ) -> None:
+        self._offer = naming(keyspace) | (OFFER if plain_framing else {})
         self._credentials = credentials or Credentials()
         self._session: aiohttp.ClientSession | None = None  # made on the loop that dials
 
@@ -133,7 +134,7 @@ class WebSocketConnector:
     async def _upgrade(self, address: str, headers: dict[str, str], *, dropped: bool = False) -> WebSocketConnection:
         credentials = self._credentials
         if self._session is None:
-            tcp = ClosingConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver())
+            tcp = ClosingConnector(limit=0, ttl_dns_cache=10)
             self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade, record_response])
         responses = recorded_responses()
         try:

@@ -15,6 +15,7 @@ from weakref import WeakSet
 import aiohttp
 
 from kvstore.client.forks import make_socket
+from kvstore.wire.host_names import DaemonResolver
 
 _POLL_SECONDS = 0.001
 _POLLS_MAX = 100
@@ -28,7 +29,7 @@ class ClosingConnector(aiohttp.TCPConnector):
             sockets.add(made := make_socket(address_info))
             return made
 
-        super().__init__(socket_factory=tracked_socket, **options)
+        super().__init__(socket_factory=tracked_socket, resolver=DaemonResolver(), **options)
         self._made_sockets = sockets
 
     async def close(self, *, abort_ssl: bool = False) -> None:

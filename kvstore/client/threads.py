@@ -13,17 +13,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from kvstore.base.unpatched import unpatched
 from kvstore.client.forks import process_key
 
 EXIT_SECONDS_MAX = 5.0
 
 _exit_hooks: dict[Callable[[], None], tuple[int, int]] = {}  # one per loop thread under gevent, with its process
-
-
-def unpatched(module: str, name: str) -> Any:
-    """An attribute of an imported standard module, as it was before monkey-patching."""
-    monkey = sys.modules.get("gevent.monkey")
-    return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
 
 
 def thread_id() -> int:

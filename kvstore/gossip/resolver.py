@@ -13,12 +13,13 @@ from collections.abc import Callable
 
 from kvstore.base.config import split_address
 from kvstore.base.errors import StartRefused
+from kvstore.wire.host_names import look_up
 
 logger = logging.getLogger(__name__)
 
 Target = tuple[str, int] | tuple[str, int, int, int]
 NAMES_MAX = 4_096
-LOOKUPS_MAX = 16
+LOOKUPS_MAX = 128  # each has a thread, and those for a lost site may all hang
 NAME_SECONDS = 30.0  # cache lifetime; an expired result is used until it is refreshed
 FAILURE_SECONDS = 5.0
 _NEVER = float("inf")
@@ -93,7 +94,7 @@ class Resolver:
         old = self._known.get(address)
         try:
             host, port = split_address(address)
-            found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM, family=self._asked)
+            found = await look_up(host, port, self._asked)
             targets = [
                 self._fitting(str(one[0]), port, 6 if family == socket.AF_INET6 else 4) for family, *_, one in found
             ]

@@ -291,7 +291,7 @@ class Forwarder:
     async def _open(self, address: str) -> Link:
         signature = UNSIGNED if self._signer is None else self._signer.peer_signature("/v1/stream")
         if self._session is None:
-            connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)  # one per node
+            connector = self._dialer.connector(limit=0)  # one per node
             self._session = aiohttp.ClientSession(connector=connector, middlewares=[record_response])
         responses = recorded_responses()
         socket = await self._session.ws_connect(

@@ -15,6 +15,7 @@ from enum import Enum
 from typing import Any
 
 from kvstore.base.config import split_address
+from kvstore.wire.host_names import look_up
 
 
 class Reach(Enum):
@@ -50,8 +51,7 @@ async def _resolve(host: str, port: int) -> list[tuple[socket.AddressFamily, Any
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        return [(family, target) for family, _, _, _, target in found]
+        return [(family, target) for family, _, _, _, target in await look_up(host, port)]
     return [(socket.AF_INET if version == 4 else socket.AF_INET6, (host, port))]
 
 

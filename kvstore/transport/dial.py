@@ -128,7 +128,7 @@ def _recording_session(
         return responses[-1]
 
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=1, force_close=True, use_dns_cache=False, socket_factory=make_socket),
+        connector=dialer.connector(limit=1, force_close=True, use_dns_cache=False, socket_factory=make_socket),
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=None),
         middlewares=[record],

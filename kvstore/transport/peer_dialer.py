@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import socket
 from ssl import SSLContext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import aiohttp
 
 from kvstore.base.config import Phase
+from kvstore.wire.host_names import DaemonResolver
 
 if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
@@ -23,6 +26,9 @@ class PeerDialer:
 
     def url(self, address: str, path: str) -> str:
         return f"{'http' if self._tls is None else 'https'}://{address}{path}"
+
+    def connector(self, **options: Any) -> aiohttp.TCPConnector:
+        return aiohttp.TCPConnector(**{"socket_factory": self.make_socket, "resolver": DaemonResolver(), **options})
 
     def make_socket(self, info: tuple[int, int, int, str, tuple[object, ...]]) -> socket.socket:
         """The `socket_factory` of every connector, so that a test cluster's dialer can cut the connections."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
+from urllib.parse import quote
 
 FRAMING_HEADER = "Kv-Framing"
+KEYSPACE_HEADER = "Kv-Keyspace"  # whose share of the node's connections a client's stream takes
 PLAIN = "plain"
 OFFER = {"Connection": f"Upgrade, {FRAMING_HEADER}", FRAMING_HEADER: PLAIN}
 
@@ -17,6 +19,10 @@ HEAD = struct.Struct(">BI")  # kind, payload length
 HEAD_BYTES = HEAD.size
 MESSAGE, PING, PONG, CLOSE = range(4)
 CONTROL_BYTES_MAX = 125  # the payload of every kind but MESSAGE
+
+
+def naming(keyspace: str) -> dict[str, str]:
+    return {KEYSPACE_HEADER: quote(keyspace, errors="replace")}
 
 
 def offered(request_headers: Mapping[str, str]) -> bool:

@@ -427,7 +427,7 @@ async def test_names_are_looked_up_once_and_what_waits_is_sent_then(monkeypatch:
     gate = asyncio.Event()
     heard: asyncio.Queue[bytes] = asyncio.Queue()
 
-    async def getaddrinfo(host: str, port: int, **_: object) -> list[object]:
+    async def look_up(host: str, port: int, _: int) -> list[object]:
         lookups.append(host)
         await gate.wait()
         if host == "nowhere":
@@ -437,7 +437,7 @@ async def test_names_are_looked_up_once_and_what_waits_is_sent_then(monkeypatch:
     tcp, bound = bind_both("127.0.0.1")
     tcp.close()
     endpoint = UdpEndpoint(bound)
-    monkeypatch.setattr(endpoint._resolver, "_loop", FakeLoop(loop, getaddrinfo))
+    monkeypatch.setattr("kvstore.gossip.resolver.look_up", look_up)
     endpoint.open(lambda datagram, _: heard.put_nowait(datagram), lambda: None)
     port = bound.getsockname()[1]
     for number in range(WAITING_MAX + 3):
@@ -461,17 +461,6 @@ async def test_names_are_looked_up_once_and_what_waits_is_sent_then(monkeypatch:
         endpoint._resolver.get(f"10.{number >> 8}.{number & 255}.1:7001")
     assert len(endpoint._resolver._known) <= NAMES_MAX
     await endpoint.close()
-
-
-class FakeLoop:
-    """The running loop with another resolver."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, getaddrinfo: object) -> None:
-        self._real = loop
-        self.getaddrinfo = getaddrinfo
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._real, name)
 
 
 @pytest.mark.parametrize(

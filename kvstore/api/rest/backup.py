@@ -299,8 +299,7 @@ class BackupRelay:
         first = self._turn % max(1, len(addresses))
         problems = []
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
-        connector = aiohttp.TCPConnector(socket_factory=self._dialer.make_socket)
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
+        async with aiohttp.ClientSession(connector=self._dialer.connector(), timeout=timeout) as session:
             self._sessions.add(session)
             self._shares.add(keyspace, 1)
             try:

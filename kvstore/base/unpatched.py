@@ -1,0 +1,12 @@
+"""Reaches the standard library's own functions in a program that gevent has patched."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def unpatched(module: str, name: str) -> Any:
+    """An attribute of an imported standard module, as it was before monkey-patching."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
