@@ -1,6 +1,9 @@
 """The memory budget comes from a setting, or else from the cgroup and the machine, and is divided among processes."""
 
 import os
+import platform
+import subprocess
+import sys
 
 import pytest
 
@@ -96,3 +99,29 @@ async def test_a_node_reports_its_budget_and_serves_the_largest_requests_with_th
         assert 15 * MIB < memory["used_bytes"] < memory["budget_bytes"] == 256 * MIB
         assert {pool["shed"] for pool in memory["pools"].values()} == {0}
         assert b'kvstore_pool_bytes{kind="size",pool="renewals"}' in await cluster.ask("n1", "GET", "/metrics")
+
+
+FREES_BETWEEN_LIVE_BLOCKS = """
+import asyncio, sys
+from kvstore.cli.server.host_memory import anonymous_bytes
+from kvstore.system import allocator
+
+async def main(budget):
+    task = asyncio.create_task(allocator.release_under_pressure(anonymous_bytes, budget))
+    await asyncio.sleep(0)
+    task.cancel()
+
+allocator.share_one_heap()
+blocks = [b"x" * 100_000 for _ in range(1_000)]
+blocks = blocks[9::10]
+before = anonymous_bytes()
+asyncio.run(main(int(float(sys.argv[1]) * before)))
+print(before - anonymous_bytes())
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc needs this")
+@pytest.mark.parametrize(("budget_factor", "releases"), [(1.1, True), (2, False)])
+def test_freed_memory_is_returned_only_near_the_budget(budget_factor, releases):
+    released = int(subprocess.check_output([sys.executable, "-c", FREES_BETWEEN_LIVE_BLOCKS, str(budget_factor)]))
+    assert (released > 50_000_000) == releases

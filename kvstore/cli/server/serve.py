@@ -33,6 +33,7 @@ from kvstore.cli.server.root_token_file import reload_root_tokens
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
+from kvstore.system import allocator
 from kvstore.system.child_process import EXIT_WITH_STDIN
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
 from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_waits, queue_stream
@@ -143,6 +144,7 @@ def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
     for warning in settings.warnings:
         log.warning(warning)
     prepare_open_files()
+    allocator.share_one_heap()
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(run_node(settings, supervised=supervised))
@@ -200,13 +202,16 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
         return
     starting.result()
     node.metrics.add_gauge("kvstore_output_dropped_lines", lambda: {"": dropped_lines()})
-    node.host.environment.memory.anonymous_bytes = anonymous_bytes
+    memory = node.host.environment.memory
+    memory.anonymous_bytes = anonymous_bytes
     end_collector = Collector(node.metrics).begin()
     guard.limit(SERVING_CPU_SECONDS)
     log.info("serving", extra={"address": node.address})
     async with asyncio.TaskGroup() as tasks:
         attending = tasks.create_task(attend(node)) if supervised else None
+        releasing = tasks.create_task(allocator.release_under_pressure(anonymous_bytes, memory.budget))
         await _first_of(stop_requested, node.fatal)
+        releasing.cancel()
         if attending is not None:
             attending.cancel()
     await _die_if_failed(node)

@@ -1,0 +1,37 @@
+"""Makes glibc's allocator give back the memory that a node has freed. With another C library it does nothing.
+
+By default glibc keeps freed memory apart for each thread, and returns only the end of each heap. With large values,
+that can amount to as much as the node uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+from collections.abc import Callable
+
+_M_ARENA_MAX = -8  # from malloc.h
+CHECK_SECONDS = 0.2
+PRESSURE_PART = 0.8  # of the budget; below it, keeping freed memory saves page faults
+PAUSE_FACTOR = 20  # times the duration of a release, which blocks other allocations
+
+
+def _glibc() -> ctypes.CDLL | None:
+    library = ctypes.CDLL(None)
+    return library if hasattr(library, "gnu_get_libc_version") else None
+
+
+def share_one_heap() -> None:
+    """Call before starting threads. They seldom allocate at the same time, because of the interpreter's lock."""
+    if (library := _glibc()) is not None:
+        library.mallopt(_M_ARENA_MAX, 1)
+
+
+async def release_under_pressure(used_bytes: Callable[[], int | None], budget: int) -> None:
+    """Runs until it is cancelled."""
+    library, now = _glibc(), asyncio.get_running_loop().time
+    while library is not None:
+        began = now()
+        if (used_bytes() or 0) > PRESSURE_PART * budget:
+            library.malloc_trim(ctypes.c_size_t(0))
+        await asyncio.sleep(max(CHECK_SECONDS, PAUSE_FACTOR * (now() - began)))
