@@ -138,7 +138,7 @@ def _timed_out(error: OSError) -> bool:
     return isinstance(error, TimeoutError) and trace is None
 
 
-def dial(address: str, credentials: Credentials) -> tuple[BlockingStream, Welcome]:
+def dial(address: str, credentials: Credentials, keyspace: str = "") -> tuple[BlockingStream, Welcome]:
     """Connect to HOST:PORT. Raises ConnectionLost, also if the node or a proxy declines plain framing."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -149,7 +149,7 @@ def dial(address: str, credentials: Credentials) -> tuple[BlockingStream, Welcom
                 connected = context.wrap_socket(connected, server_hostname=host, do_handshake_on_connect=False)
                 forks.track(connected)
                 connected.do_handshake()
-            _upgrade(connected, {"Host": address, **credentials.headers()})
+            _upgrade(connected, {"Host": address, **credentials.headers(), **framing.naming(keyspace)})
             stream = BlockingStream(connected)
             hello = Hello(STREAM_PROTOCOL, f"kvstore-python/{__version__}")
             welcome = stream.exchange(hello, monotonic() + DIAL_SECONDS)

@@ -29,7 +29,7 @@ class Channel:
         self.link = link
         known = link.welcome
         assert known is not None
-        self.stream, self.welcome = dial(link.address, credentials)
+        self.stream, self.welcome = dial(link.address, credentials, runtime.keyspace)
         if (self.welcome.cluster, self.welcome.node) != (known.cluster, known.node):  # behind a load balancer
             self.stream.close()
             raise ConnectionLost("the address led to another node")

@@ -159,10 +159,12 @@ class Client:
         """Start connecting in the background, as `async with` does. The first call waits for the connection."""
         if self._runtime is not None:
             raise RuntimeError("the client was already opened")
+        if (connector := self._connector) is None:
+            connector = WebSocketConnector(self._credentials, keyspace=self._keyspace)
         self._runtime = Runtime(
             self._endpoints,
             keyspace=self._keyspace,
-            connector=WebSocketConnector(self._credentials) if self._connector is None else self._connector,
+            connector=connector,
             rng=self._rng,
             waiting_max=self._waiting_max,
         )

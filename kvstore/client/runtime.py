@@ -45,6 +45,7 @@ class Runtime:
         self._thread_id = thread_id()
         self._verified: int | None = None  # the thread that has passed `checked` since the last flush
         self._connector = connector
+        self.keyspace = keyspace
         self._tasks = Tasks(self._on_task_failed, self.loop)
         self.spawn = self._tasks.spawn
         self.rng = rng = rng or random.SystemRandom()

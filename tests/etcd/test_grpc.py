@@ -40,7 +40,8 @@ class Server:
         self.clients, self.waiting, self.fatal = [], [], []
         self.metrics = Metrics(node="n", process=False)
         self.pool = Pool(GIB)
-        self.http2 = http2.Http2Server(self.metrics, self.pool, self.clients.remove)
+        slots = SimpleNamespace(release=self.clients.remove, claim_share=lambda *_: True)
+        self.http2 = http2.Http2Server(self.metrics, self.pool, slots)
         unary = {"/echo": self.echo, "/wait": self.wait, "/large": self.large, "/fail": self.fail}
         streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from aiohttp import web
 
-from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
+from kvstore.api.http.connection_slots import OVER_SHARE, ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.rendered import HeadEnd, rendered
@@ -51,6 +51,7 @@ OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
 _RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
 _KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/[a-z]{1,20}/([^/? ]{1,200})")
+_USED_KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/(?!peer/|keyspaces/)[a-z]{1,20}/([^/? ]{1,200})")  # not to administer it
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 _NO_ROOM_FOR_HEADS = "too many requests with large headers are in progress"
 
@@ -143,6 +144,14 @@ def is_over_limit(request: web.BaseRequest) -> bool:
     return (connection := _connection_of(request)) is not None and not connection.has_client_slot
 
 
+def claim_share(request: web.BaseRequest, keyspace: str) -> bool:
+    """For a request whose path names no keyspace. After False, the connection closes behind the response."""
+    if (connection := _connection_of(request)) is None or connection.state.slots.claim_share(connection.slot, keyspace):
+        return True
+    connection.drain()
+    return False
+
+
 def disconnect(request: web.BaseRequest, reason: str) -> None:
     if (connection := _connection_of(request)) is not None:
         connection.disconnect(reason)
@@ -216,6 +225,7 @@ class Connection(asyncio.Protocol):
         self._half_closed = False
         self._closes_on_eof = False
         self._pushes = False
+        self._has_share = False
         self._held = b""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
@@ -313,6 +323,11 @@ class Connection(asyncio.Protocol):
                 self.transport.abort()
 
     def _dispatch(self, data: bytes) -> None:
+        if not self._has_share and self._scanner.begun == self._answered and (named := _USED_KEYSPACE.match(data)):
+            self._has_share = self.state.slots.claim_share(self.slot, named[1].decode("latin-1"))
+            if not self._has_share:
+                self._refuse_head(OVER_SHARE)
+                return
         request = self._scanner.feed(data)
         fast_path = self.state.fast_path
         if (
@@ -330,7 +345,7 @@ class Connection(asyncio.Protocol):
         if not self._scanner.large_heads or self._charge_heads():
             self._handler.data_received(data)
         else:
-            self._refuse_head()
+            self._refuse_head(_NO_ROOM_FOR_HEADS)
 
     def _charge_heads(self) -> bool:
         """False if there is no room. aiohttp keeps headers as bytes and as text, until the next request."""
@@ -343,14 +358,14 @@ class Connection(asyncio.Protocol):
         held.resize(size)
         return True
 
-    def _refuse_head(self) -> None:
+    def _refuse_head(self, reason: str) -> None:
         if not (self._in_handler or self._scanner.begun > self._answered + 1):
-            response = problem(CODES[Code.OVERLOADED], _NO_ROOM_FOR_HEADS, headers={"Connection": "close"})
+            response = problem(CODES[Code.OVERLOADED], reason, headers={"Connection": "close"})
             refused = rendered(response)
             self.transport.write(refused.head + HeadEnd().now() + refused.body)
             if self.linger():
                 return
-        self.disconnect(_NO_ROOM_FOR_HEADS)
+        self.disconnect(reason)
 
     def _skips_pacing(self, data: bytes) -> bool:
         """A renewal does not wait for the refusal of an earlier request. Only one passes in each wait, so refused

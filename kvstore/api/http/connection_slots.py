@@ -5,6 +5,7 @@ reserved slot provisionally. A peer or monitoring request keeps the slot until i
 
 Invariant: at most `clients + reserved` connections hold a slot.
 Invariant: silent connections cannot lock peers out: a new connection evicts the oldest provisional one.
+Invariant: one keyspace's clients leave a tenth of the client slots to those of others.
 """
 
 from __future__ import annotations
@@ -17,11 +18,14 @@ from aiohttp import web
 
 from kvstore.api.http.open_files import Budget, remedy_for
 from kvstore.base.metrics import Metrics
+from kvstore.base.pool import Hold, Pool
 from kvstore.transport.dial import PEER_HEADER
 from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
 
+KEYSPACE_RATIO = 9  # a keyspace may have this many times the slots that remain
+OVER_SHARE = "the keyspace has used up its share of this node's connections"
 _MONITORING_PATHS = frozenset({"/healthz", "/readyz", "/metrics"})
 
 
@@ -36,7 +40,8 @@ class ConnectionSlots:
     def __init__(self, budget: Budget, metrics: Metrics) -> None:
         self.budget = budget
         self._metrics = metrics
-        self._clients: set[SlotHolder] = set()
+        self._clients: dict[SlotHolder, Hold | None] = {}  # with the share, once the keyspace is known
+        self._shares = Pool(budget.clients, ratio=KEYSPACE_RATIO)
         self._reserved: set[SlotHolder] = set()
         self._provisional: dict[SlotHolder, bool] = {}  # oldest first; True once counted as refused
         self._plaintext: set[SlotHolder] = set()  # those that `--tls-mode require` refuses
@@ -60,8 +65,17 @@ class ConnectionSlots:
         if len(self._clients) >= self.budget.clients or transport.is_closing():
             return False
         self._vacate(transport)
-        self._clients.add(transport)
+        self._clients[transport] = None
         return True
+
+    def claim_share(self, transport: SlotHolder, keyspace: str) -> bool:
+        """Count a client slot towards the first keyspace that it uses. If that fails, close the connection."""
+        if transport not in self._clients or self._clients[transport] is not None:
+            return True
+        self._clients[transport] = share = self._shares.take(keyspace)
+        if share is None:
+            self.count_refusal(f" of keyspace {keyspace!a} near")
+        return share is not None
 
     def claim_reserved(self, transport: SlotHolder, request: web.BaseRequest) -> bool:
         """Let a provisional connection keep its slot for this request, or count it as refused."""
@@ -87,7 +101,8 @@ class ConnectionSlots:
         self._vacate(transport)
 
     def _vacate(self, transport: SlotHolder) -> None:
-        self._clients.discard(transport)
+        if (share := self._clients.pop(transport, None)) is not None:
+            share.release()
         self._reserved.discard(transport)
         self._provisional.pop(transport, None)
 
@@ -97,7 +112,7 @@ class ConnectionSlots:
         self._provisional[transport] = True
         self.count_refusal()
 
-    def count_refusal(self) -> None:
+    def count_refusal(self, which: str = " over") -> None:
         self._metrics.connections_refused += 1
-        text = f"refusing client connections over the limit of {self.budget.clients}: {remedy_for(self.budget)}"
+        text = f"refusing client connections{which} the limit of {self.budget.clients}: {remedy_for(self.budget)}"
         self._log.warn("refused", text, now=asyncio.get_running_loop().time())

@@ -14,6 +14,8 @@ if sys.platform == "linux":  # not on first use: loading them takes a file descr
     import fcntl
     import termios
 
+VANISHED_SECONDS = 40  # longer than a client may pause its reading, because the user timeout ends that too
+
 
 def waiting_bytes(transport: asyncio.Transport) -> int:
     """Bytes written but not yet delivered: the transport's buffer and, on Linux, the kernel's."""
@@ -44,12 +46,17 @@ def stop_sending(transport: asyncio.Transport) -> None:
             transport.write_eof()
 
 
-def keep_alive(socket: Socket) -> None:
-    """Have the kernel close the connection about two minutes after the other host vanishes."""
-    with contextlib.suppress(OSError):
-        socket.setsockopt(SOL_SOCKET, SO_KEEPALIVE, 1)
-        if sys.platform == "linux":
-            from socket import TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL
+def keep_alive(listener: Socket) -> None:
+    """Have the kernel close a connection VANISHED_SECONDS after the other host has vanished, which frees its slot.
 
-            for option, value in ((TCP_KEEPIDLE, 60), (TCP_KEEPINTVL, 15), (TCP_KEEPCNT, 4)):
-                socket.setsockopt(IPPROTO_TCP, option, value)
+    Accepted sockets inherit the options. Probes cover an idle connection, and the user timeout one with unacknowledged
+    output, which would otherwise be repeated for a quarter of an hour.
+    """
+    with contextlib.suppress(OSError):
+        listener.setsockopt(SOL_SOCKET, SO_KEEPALIVE, 1)
+        if sys.platform == "linux":
+            from socket import TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT
+
+            listener.setsockopt(IPPROTO_TCP, TCP_KEEPIDLE, VANISHED_SECONDS // 2)
+            listener.setsockopt(IPPROTO_TCP, TCP_KEEPINTVL, VANISHED_SECONDS // 8)
+            listener.setsockopt(IPPROTO_TCP, TCP_USER_TIMEOUT, VANISHED_SECONDS * 1_000)

@@ -18,13 +18,15 @@ from functools import partial
 
 from aiohttp import web
 
-from kvstore.api.http.connection import disconnect
+from kvstore.api.http.connection import claim_share, disconnect
+from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_gate import OVERDRAFTS_MAX, InputGate
 from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
+from kvstore.base.errors import ShareExceeded
 from kvstore.base.limits import Limits
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
@@ -34,6 +36,7 @@ from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
 from kvstore.transport.upgrade import GONE_STATUS, accept_channel
 from kvstore.wire.channel import Channel, ChannelClosed, TextMessage
+from kvstore.wire.framing import KEYSPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +80,8 @@ class StreamEndpoint:
         return {"stream": len(self._open)}
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
+        if not caller_of(request).peer and not claim_share(request, request.headers.get(KEYSPACE_HEADER, "")[:200]):
+            raise ShareExceeded(OVER_SHARE)
         socket: web.WebSocketResponse = web.WebSocketResponse(
             timeout=CLOSE_SECONDS, autoping=False, compress=False, max_msg_size=self._limits.request_bytes_max
         )

@@ -32,7 +32,7 @@ from kvstore.api.etcd.transport import gateway_json
 from kvstore.api.etcd.transport.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
-from kvstore.api.http.connection import charge_response, close_on_eof
+from kvstore.api.http.connection import charge_response, claim_share, close_on_eof
 from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal
 from kvstore.base.errors import Forbidden, KVError, StorageFault
@@ -199,6 +199,8 @@ class _Gateway:
                 self._running[deadline] = method
                 try:
                     call = self._endpoint.call(method, token, request.transport, require_leader=require_leader)
+                    if not method.public and not claim_share(request, call.keyspace):
+                        raise errors.shed(call)
                     yield call
                 finally:
                     del self._running[deadline]

@@ -20,6 +20,7 @@ from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.http2 import STREAM_BYTES, Exchange, Headers, Http2Connection
+from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.base.errors import KVError, StorageFault
 from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
@@ -72,6 +73,8 @@ class GrpcServer:
             else:
                 text = token.decode(errors="replace")
                 call = self._endpoint.call(method, text, connection.transport, require_leader=require_leader)
+                if not method.public and not connection.claim_share(call.keyspace):
+                    raise RpcError(Status.UNAVAILABLE, f"kvstore: {OVER_SHARE}")  # clients then try another node
                 if method.direct is not None:
                     connection.calls[path] = token, call
             if connection.is_full() or connection.has_too_many_streams():

@@ -25,7 +25,7 @@ from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, S
 from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.authority import PREFACE, AuthorityFilter
-from kvstore.api.http.connection_slots import SlotHolder
+from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.long_work import Slices
@@ -104,9 +104,9 @@ def _goaway(last_stream: int, code: int, reason: str) -> bytes:
 class Http2Server:
     """The HTTP/2 connections of a node."""
 
-    def __init__(self, metrics: Metrics, pool: Pool, release: Callable[[SlotHolder], None]) -> None:
+    def __init__(self, metrics: Metrics, pool: Pool, slots: ConnectionSlots) -> None:
         self.metrics = metrics
-        self.release = release
+        self.slots = slots
         self.connections: dict[Http2Connection, None] = {}
         self.pool = pool
         self.streams = Pool(pool.total * 2 // 3)  # counts the streams' own bytes again; see `has_too_many_streams`
@@ -257,7 +257,7 @@ class Http2Connection(asyncio.Protocol):
         self._end()
         self._check_timer.cancel()
         del self._server.connections[self]
-        self._server.release(self.slot)
+        self._server.slots.release(self.slot)
 
     # -- input
 
@@ -610,6 +610,12 @@ class Http2Connection(asyncio.Protocol):
                 exchange.progress = (0, 0)
 
     # -- closing
+
+    def claim_share(self, keyspace: str) -> bool:
+        """After False, the connection closes once the call has been refused."""
+        if not (has_share := self._server.slots.claim_share(self.slot, keyspace)):
+            self.loop.call_soon(self.shut_down)
+        return has_share
 
     def shut_down(self) -> None:
         """Send GOAWAY, and close once the open streams have ended. Clients retry later streams elsewhere."""

@@ -20,7 +20,6 @@ from kvstore.api.etcd.transport.http2 import Exchange, Http2Connection, Http2Ser
 from kvstore.api.etcd.transport.json_bridge import JsonBridge
 from kvstore.api.http.connection import ServerState
 from kvstore.api.http.server import ApiRunner
-from kvstore.api.http.sockets import keep_alive
 from kvstore.api.http.tls_site import AcceptedSocket, TlsSite
 from kvstore.base.config import Phase
 
@@ -62,7 +61,6 @@ class EtcdSite(TlsSite):
         return tls.contexts.server_h2
 
     def _protocol(self, accepted: AcceptedSocket, has_client_slot: bool) -> asyncio.Protocol:
-        keep_alive(accepted.raw)
         return _Undecided(accepted, self._state, self._undecided, partial(self._choose, accepted))
 
     def _choose(self, accepted: AcceptedSocket, transport: asyncio.Transport, start: bytes) -> asyncio.Protocol:

@@ -1,0 +1,78 @@
+"""One keyspace's clients cannot take all of a node's connections, through any front end."""
+
+import http.client
+import json
+import socket
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+
+from kvstore.api.http.sockets import VANISHED_SECONDS
+from kvstore.base.config import split_address
+from kvstore.base.memory import Memory
+from kvstore.client import KVError, SyncClient
+from kvstore.node.http import bind_address
+from kvstore.testing.polling import eventually
+from tests.etcd.clients import GrpcClient, Refused
+from tests.etcd.gateway_support import fetch
+from tests.etcd.servers import EtcdCluster
+
+SLOTS, SHARE = 20, 18
+
+
+def is_served(exits, address, *request):
+    connection = exits.enter_context(closing(http.client.HTTPConnection(*split_address(address), timeout=10)))
+    connection.request(*request)
+    response = connection.getresponse()
+    response.read()
+    assert response.status in (200, 404, 429)
+    return response.status != 429
+
+
+def rest(exits, cluster):
+    return is_served(exits, cluster.address("n1"), "GET", "/v1/kv/etcd/k")
+
+
+def gateway(exits, cluster):
+    return is_served(exits, cluster.etcd_address("n1"), "POST", "/v3/kv/range", json.dumps({"key": "aw=="}))
+
+
+def grpc(exits, cluster):
+    try:
+        return bool(exits.enter_context(GrpcClient(cluster.etcd_address("n1"))).call("Range", key=b"k"))
+    except Refused:
+        return False
+
+
+def stream(exits, cluster):
+    try:
+        return exits.enter_context(SyncClient(cluster.address("n1"), keyspace="etcd", timeout=2)).get("k") is None
+    except KVError:
+        return False
+
+
+@pytest.mark.parametrize("connects", [rest, gateway, grpc, stream])
+def test_other_keyspaces_and_administrators_still_connect(connects, monkeypatch):
+    monkeypatch.setattr(Memory, "connections_max", lambda *_, **__: SLOTS)
+    with EtcdCluster(1) as cluster, ExitStack() as exits:
+        with ExitStack() as crowd:
+            assert all(connects(crowd, cluster) for _ in range(SHARE))
+            for refused in (rest, gateway, grpc, stream):
+                with ExitStack() as attempt:
+                    assert not refused(attempt, cluster)
+            change = "/v1/keyspaces/etcd", {"quota_bytes": 10**9}, {"Content-Type": "application/json"}
+            eventually(lambda: fetch(cluster.address("n1"), *change, method="PATCH")[0] == 200, seconds=10)
+            with SyncClient(cluster.address("n1")) as other:
+                other.put("k", "v")
+        eventually(lambda: connects(exits, cluster))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP options")
+def test_accepted_connections_end_when_the_other_host_vanishes():
+    with bind_address("127.0.0.1:0") as listener, socket.create_connection(listener.getsockname()):
+        listener.settimeout(10)
+        with listener.accept()[0] as accepted:
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < VANISHED_SECONDS
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == VANISHED_SECONDS * 1_000
