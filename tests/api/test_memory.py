@@ -98,6 +98,54 @@ async def test_unread_rest_responses_share_a_pool(start, query):
     await until(lambda: pool.used == 0)
 
 
+def long_poll(api):
+    api.router.wait_routes = lambda _, seconds: asyncio.sleep(seconds)
+    return b"GET /v1/routes?version=%d&wait_ms=30000 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % api.router.routes()[0]
+
+
+def puts(count, size):
+    head = b"PUT /v1/kv/default/%d HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
+    return b"".join(head % (number, size) + bytes(size) for number in range(count))
+
+
+@pytest.mark.parametrize(("count", "size"), [(10, 100_000), (100, 1)])
+async def test_pipelined_requests_that_wait_share_a_pool(start, count, size):
+    memory = Memory(BUDGET_BYTES_MIN)
+    api, pool, writers = await start(memory=memory), memory.requests, []
+    pool.total = 2 * MIB
+    for _ in range(30):
+        writers.append((await asyncio.open_connection("127.0.0.1", api.port))[1])
+        writers[-1].write(long_poll(api) + puts(count, size))
+    await until(lambda: api.metrics.connections_cut >= 20)
+    assert 0 < pool.used < 0.75 * pool.total
+    assert not api.router.state.data
+    for connection in list(api.runner._shared.connections):  # a paused one would not notice its client's leaving
+        connection.transport.abort()
+    for writer in writers:
+        writer.transport.abort()
+    await until(lambda: pool.used == 0)
+
+
+@pytest.mark.parametrize(("count", "size"), [(200, 100_000), (3_000, 1)])
+async def test_a_pipeline_beyond_the_pool_is_answered_in_full(start, count, size):
+    memory = Memory(BUDGET_BYTES_MIN)
+    api, memory.requests.total = await start(memory=memory), 2 * MIB
+    last = b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
+    assert (await api.raw(puts(count, size) + last)).count(b"HTTP/1.1 200") == count + 1
+    await until(lambda: memory.requests.used == 0)
+
+
+async def test_a_wait_for_routes_ends_when_its_client_stops_sending(start):
+    api = await start()
+    reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+    writer.write(long_poll(api))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(reader.read(1), 0.2)
+    writer.write_eof()
+    assert (await asyncio.wait_for(reader.read(), 15)).startswith(b"HTTP/1.1 200")
+    writer.close()
+
+
 class Socket(asyncio.Transport, asyncio.Protocol):
     """Both neighbours of a gate."""
 

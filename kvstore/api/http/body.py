@@ -175,6 +175,8 @@ class BodyReader:
         return hold
 
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
+        if request.transport is None:  # aiohttp tells only the handlers that had started by then
+            raise ConnectionResetError("the client has left")
         body, loop = bytearray(), asyncio.get_running_loop()
         began = loop.time()
         try:

@@ -9,6 +9,8 @@ Invariant: responses leave in request order. The fast path starts only when ever
            input that arrives meanwhile is held back, with reading paused.
 Invariant: what was passed to `charge_response` or `push` stays charged until the socket has taken it.
 Invariant: large request headers are charged for as long as aiohttp may keep them, or refused.
+Invariant: input that waits, such as pipelined requests, is charged beyond WAITING_BYTES_MAX. Reading then pauses, and
+           the connection ends if the pool has no room.
 Invariant: malformed HTTP gets a problem document and a closed connection, and no traceback in the log.
 Invariant: a client that half-closes a plaintext connection gets the responses to its complete requests, unless the
            handler calls `close_on_eof`.
@@ -19,7 +21,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, cast
 
@@ -46,6 +49,8 @@ logger = logging.getLogger(__name__)
 
 REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, and a cursor
 WAITING_BYTES_MAX = 16 * KIB  # a larger request does not wait for a turn, because only its handler takes it from a pool
+PARSED_REQUEST_BYTES = 4 * KIB  # of a pipelined request, besides its text
+PARSED_REQUESTS_MAX = 32  # aiohttp leaves further ones unparsed
 PUSH_BUFFER_BYTES = 8 * KIB  # of an endless response, this much may wait in the transport without being charged
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
@@ -54,6 +59,7 @@ _KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/[a-z]{1,20}/([^/? ]{1,200})")
 _USED_KEYSPACE = re.compile(rb"[A-Z]{3,7} /v1/(?!peer/|keyspaces/)[a-z]{1,20}/([^/? ]{1,200})")  # not to administer it
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 _NO_ROOM_FOR_HEADS = "too many requests with large headers are in progress"
+_NO_ROOM_TO_WAIT = "too much input is waiting on this node"
 
 
 Send = Callable[[bytes, bool], None]
@@ -106,6 +112,12 @@ class BoundedHandler(web.RequestHandler):
                 self.transport = None  # or aiohttp would close it now
         return result
 
+    def resume_reading(self, resume_parser: bool = True) -> None:
+        """Called whenever a handler has read a part of its body."""
+        super().resume_reading(resume_parser)
+        if self.front is not None:
+            self.front.stay_paused()
+
     def handle_error(
         self,
         request: web.BaseRequest,
@@ -137,6 +149,20 @@ def close_on_eof(request: web.BaseRequest) -> None:
     """For a request that can last indefinitely. A half-close looks the same as a client that has gone."""
     if (connection := _connection_of(request)) is not None:
         connection.close_on_eof()
+
+
+@asynccontextmanager
+async def until_eof(request: web.BaseRequest) -> AsyncIterator[None]:
+    """For a wait that may end early: it does, without an error, once the client has left or half-closed."""
+    if (connection := _connection_of(request)) is None:
+        yield
+        return
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0 if connection.half_closed else None) as connection.wait:
+            try:
+                yield
+            finally:
+                connection.wait = None
 
 
 def is_over_limit(request: web.BaseRequest) -> bool:
@@ -222,10 +248,13 @@ class Connection(asyncio.Protocol):
         self._last_response_sent = False
         self._draining = False
         self._lingering = False
-        self._half_closed = False
+        self.half_closed = False
         self._closes_on_eof = False
         self._pushes = False
         self._has_share = False
+        self.wait: asyncio.Timeout | None = None  # see `until_eof`
+        self._pipelined_bytes = 0  # given to aiohttp since a request has waited behind another
+        self._waiting = Hold(state.memory.requests, "")
         self._held = b""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
@@ -256,6 +285,8 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         del self.state.connections[self]
+        self._end_wait()
+        self._waiting.release()
         self._heads.release()
         self._tls_buffers.release()
         self.unsent.release()
@@ -274,7 +305,7 @@ class Connection(asyncio.Protocol):
 
     def linger(self) -> bool:
         """Discard input until the client closes, or for `linger_seconds`. Return False if it is too late for that."""
-        if self._draining or self._half_closed or self.transport.is_closing():
+        if self._draining or self.half_closed or self.transport.is_closing():
             return False
         self._lingering, self._held = True, b""
         if self._idle_timer is not None:
@@ -286,14 +317,19 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Return whether the connection stays open. asyncio cannot keep a TLS connection half open."""
         self._on_turn()  # the result depends on the requests that were received
-        self._half_closed = True
+        self.half_closed = True
+        self._end_wait()
         return self._answered < self._scanner.complete and not (
             self._encrypted or self._closes_on_eof or self._last_response_sent
         )
 
+    def _end_wait(self) -> None:
+        if self.wait is not None and not self.wait.expired():
+            self.wait.reschedule(0)
+
     def close_on_eof(self) -> None:
         self._closes_on_eof = True
-        if self._half_closed and not self.transport.is_closing():
+        if self.half_closed and not self.transport.is_closing():
             self.transport.close()
 
     # -- requests
@@ -303,9 +339,11 @@ class Connection(asyncio.Protocol):
             return
         if self._encrypted:
             self._read_max = max(self._read_max, len(data))
-        if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
+        is_busy = self._in_fast_path or self._held or (self._pipelined_bytes and self._waiting.amount)
+        if is_busy or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
+            self._charge_waiting()
         elif self._scanner.begun > self._answered or self.state.turns.admit() or len(data) > WAITING_BYTES_MAX:
             self._dispatch(data)
         else:
@@ -315,6 +353,7 @@ class Connection(asyncio.Protocol):
     def _on_turn(self) -> None:
         if self._awaits_turn and self._held and not self.transport.is_closing():
             data, self._held, self._awaits_turn = self._held, b"", False
+            self._waiting.release()
             self.transport.resume_reading()
             try:
                 self._dispatch(data)
@@ -324,7 +363,8 @@ class Connection(asyncio.Protocol):
 
     def _dispatch(self, data: bytes) -> None:
         if not self._has_share and self._scanner.begun == self._answered and (named := _USED_KEYSPACE.match(data)):
-            self._has_share = self.state.slots.claim_share(self.slot, named[1].decode("latin-1"))
+            self._waiting.move(keyspace := named[1].decode("latin-1"))
+            self._has_share = self.state.slots.claim_share(self.slot, keyspace)
             if not self._has_share:
                 self._refuse_head(OVER_SHARE)
                 return
@@ -342,10 +382,40 @@ class Connection(asyncio.Protocol):
             if fast_path.begin(request, self._send, self.transport):
                 return
             self._in_fast_path = False
+        if self._scanner.begun > self._answered + 1:
+            self._pipelined_bytes += len(data)
+            if not self._charge_waiting():
+                return
         if not self._scanner.large_heads or self._charge_heads():
             self._handler.data_received(data)
         else:
             self._refuse_head(_NO_ROOM_FOR_HEADS)
+
+    def stay_paused(self) -> None:
+        """Held input must not grow because aiohttp has room."""
+        if self._held and not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def _charge_waiting(self) -> bool:
+        """False if there is no room, which ends the connection."""
+        size, charged = len(self._held), self._waiting
+        if (behind := self._scanner.begun - self._answered - 1) > 0:
+            size += self._pipelined_bytes + PARSED_REQUEST_BYTES * min(behind, PARSED_REQUESTS_MAX)
+        else:
+            self._pipelined_bytes = 0
+        if size <= WAITING_BYTES_MAX:
+            charged.release()
+        elif size <= charged.amount or charged.pool.admit(charged.keyspace, size - charged.amount) is not None:
+            charged.resize(size)
+        else:
+            charged.release()
+            self._held = b""
+            if self._scanner.begun == self._answered:
+                self._refuse_head(_NO_ROOM_TO_WAIT)
+            else:  # the client would take a refusal for the response to an earlier request
+                self.disconnect(_NO_ROOM_TO_WAIT)
+            return False
+        return True
 
     def _charge_heads(self) -> bool:
         """False if there is no room. aiohttp keeps headers as bytes and as text, until the next request."""
@@ -404,10 +474,12 @@ class Connection(asyncio.Protocol):
         self._in_fast_path = self._in_handler = self._closes_on_eof = False
         self._last_response_sent = not keep_alive
         self._answered += 1
+        if self._pipelined_bytes:
+            self._charge_waiting()  # which can only shrink
         if self.unsent.amount:
             self.release_sent()
         self._answered_at = now = self._loop.time()
-        if self._half_closed and self._answered >= self._scanner.complete and not self.transport.is_closing():
+        if self.half_closed and self._answered >= self._scanner.complete and not self.transport.is_closing():
             self.transport.close()
         elif self._draining:
             self.drain()
@@ -439,6 +511,8 @@ class Connection(asyncio.Protocol):
             data, self._held = self._held, b""
             self.transport.resume_reading()  # first, so that a pause caused by `data` stays in force
             self.data_received(data)
+            if self._waiting.amount:
+                self._charge_waiting()
 
     # -- timeouts
 

@@ -17,12 +17,13 @@ from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from kvstore.api.http.body import BodyReader, decode_json
-from kvstore.api.http.connection import is_over_limit
+from kvstore.api.http.connection import claim_share, is_over_limit, until_eof
+from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.api.http.encoding import document, route_json
 from kvstore.api.http.identity import AUTHENTICATOR, caller_of, principal_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
 from kvstore.api.rest.placement import is_host, member_or_host
-from kvstore.base.errors import Invalid, NotFound, Unavailable
+from kvstore.base.errors import Invalid, NotFound, ShareExceeded, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
@@ -92,7 +93,10 @@ class AdminEndpoint:
         wait_ms = integer_in(query, "wait_ms", 0, low=0, high=ROUTES_WAIT_MS_MAX)
         if "version" in query:
             version = integer_in(query, "version", 0, low=0, high=_VERSION_MAX)
-            await self._service.wait_routes(version, wait_ms / 1_000)
+            if wait_ms and not claim_share(request, request.query.get("keyspace", "")[:200]):
+                raise ShareExceeded(OVER_SHARE)
+            async with until_eof(request):
+                await self._service.wait_routes(version, wait_ms / 1_000)
         elif wait_ms:
             raise Invalid("wait_ms requires the version parameter")
         for _attempt in range(_FIRST_ROUTES_WAITS):
