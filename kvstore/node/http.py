@@ -37,7 +37,6 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
-from kvstore.transport.listening import ListeningSite
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 if TYPE_CHECKING:
@@ -187,10 +186,7 @@ class NodeHttp:
 
     async def listen(self, runner: web.AppRunner) -> None:
         """Start accepting connections. The simulation overrides this."""
-        if self._tls is None:
-            await ListeningSite(runner, self._listener.dup(), backlog=BACKLOG).start()
-        else:
-            await TlsSite(runner, self._listener.dup()).start()
+        await TlsSite(runner, self._listener.dup()).start()
 
     async def drain(self) -> None:
         """Stop listening and wait a bounded time for requests in flight. Peer connections stay open."""

@@ -8,9 +8,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import ExitStack
 from typing import cast
-from unittest import mock
 
-from kvstore.api.http.connection_slots import SlotHolder
 from kvstore.api.http.server import BoundedServer
 from kvstore.api.http.tls_site import TlsSite
 from kvstore.node import Node
@@ -56,13 +54,6 @@ class Pause:
         self.runners = [*http.runners, *(node.etcd.runners if node.etcd else ())]
         self._held: list[_HeldInput] = []
         self._undo = ExitStack()
-        accept = http.slots.accept
-
-        def accept_and_hold(transport: SlotHolder) -> bool:
-            self._hold(cast(asyncio.Transport, transport))
-            return accept(transport)
-
-        self._undo.enter_context(mock.patch.object(http.slots, "accept", accept_and_hold))
         for site in [site for runner in self.runners for site in runner.sites if isinstance(site, TlsSite)]:
             site.stop_accepting()
             self._undo.callback(site.start_accepting)

@@ -21,7 +21,7 @@ from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member, MemberState
 from kvstore.gossip.resolver import Target
 from kvstore.gossip.settings import GossipSettings
 from kvstore.testing.polling import until
-from kvstore.transport.listening import ListeningSite
+from tests.transport.listening import ListeningSite
 
 CLUSTER = "c" * 32
 IDS = {f"n{number}": f"{number:x}" * 32 for number in range(1, 10)}

@@ -16,11 +16,11 @@ from aiohttp import web
 from kvstore.base.health import Vitals
 from kvstore.testing.ports import free_port
 from kvstore.transport.hello import Identity
-from kvstore.transport.listening import ListeningSite
 from kvstore.transport.peer_link import WebSocketTransport
 from kvstore.transport.protocol import GroupMessage
 from kvstore.transport.settings import TransportSettings
 from raft.types import Entry, Message, MessageType
+from tests.transport.listening import ListeningSite
 
 WAIT_SECONDS = 10.0
 FAST = TransportSettings(

@@ -13,7 +13,7 @@ import socket
 import pytest
 from aiohttp import web
 
-from kvstore.transport.listening import ListeningSite
+from tests.transport.listening import ListeningSite
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ def _tls_refusal(tls: NodeTls | None, connection: Connection | None, request: we
 
 
 class ApiRunner(web.AppRunner):
-    """A `web.AppRunner` with bounded connections. Use it like aiohttp's: `setup`, a `ListeningSite`, `cleanup`.
+    """A `web.AppRunner` with bounded connections. Use it like aiohttp's: `setup`, a `TlsSite`, `cleanup`.
 
     It also runs applications that `build_app` did not make, such as the one used during bootstrap.
     """

@@ -1,6 +1,7 @@
 """Serves TLS and plaintext on one port, by peeking at each connection's first byte.
 
 The site accepts sockets itself, because an asyncio server neither peeks nor exposes connections during the handshake.
+And uvloop's accepts one per iteration of the loop, so the new connections of a busy node would wait for many seconds.
 
 Invariant: a socket holds a connection slot from the moment it is accepted.
 Invariant: the first byte and the handshake each have the header timeout. At most HANDSHAKES_MAX handshakes run at once;
@@ -32,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 HANDSHAKES_MAX = 1_024
 ACCEPTS_PER_TURN = 8  # handshakes use CPU on the event loop that also runs Raft
+PLAINTEXT_ACCEPTS_PER_TURN = 128  # on a node without TLS
 ACCEPT_RETRY_SECONDS = 0.1
 _TLS_HANDSHAKE_RECORD = b"\x16"
 
@@ -95,7 +97,7 @@ class TlsSite(web.BaseSite):
             self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(PLAINTEXT_ACCEPTS_PER_TURN if self._tls is None else ACCEPTS_PER_TURN):
             try:
                 raw, address = self._listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -128,8 +130,8 @@ class TlsSite(web.BaseSite):
         try:
             accepted.raw.setblocking(False)
             accepted.raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            first = await self._peek(accepted.raw)
-            if not first or accepted.is_closing():
+            first = None if self._tls is None else await self._peek(accepted.raw)
+            if first == b"" or accepted.is_closing():
                 return
             handed_over = True  # the transport closes the socket, even if the handshake fails
             if first == _TLS_HANDSHAKE_RECORD and self._tls is not None:
