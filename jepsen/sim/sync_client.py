@@ -134,7 +134,7 @@ class _Stream(BlockingStream):
         self._socket.close()
 
 
-def _dial(network: Network, address: str, credentials: object) -> tuple[BlockingStream, Welcome]:
+def _dial(network: Network, address: str, credentials: object, keyspace: str) -> tuple[BlockingStream, Welcome]:
     loop = network.loop
     try:
         connection = _wait(loop, asyncio.wait_for(wire.dial(network, address), DIAL_SECONDS))
