@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket as sockets
 import struct
 import sys
 from array import array
@@ -15,6 +16,11 @@ if sys.platform == "linux":  # not on first use: loading them takes a file descr
     import termios
 
 VANISHED_SECONDS = 40  # longer than a client may pause its reading, because the user timeout ends that too
+_VANISHING_OPTIONS = {
+    "TCP_KEEPIDLE": VANISHED_SECONDS // 2,
+    "TCP_KEEPINTVL": VANISHED_SECONDS // 8,
+    "TCP_USER_TIMEOUT": VANISHED_SECONDS * 1_000,
+}
 
 
 def waiting_bytes(transport: asyncio.Transport) -> int:
@@ -54,9 +60,6 @@ def keep_alive(listener: Socket) -> None:
     """
     with contextlib.suppress(OSError):
         listener.setsockopt(SOL_SOCKET, SO_KEEPALIVE, 1)
-        if sys.platform == "linux":
-            from socket import TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT
-
-            listener.setsockopt(IPPROTO_TCP, TCP_KEEPIDLE, VANISHED_SECONDS // 2)
-            listener.setsockopt(IPPROTO_TCP, TCP_KEEPINTVL, VANISHED_SECONDS // 8)
-            listener.setsockopt(IPPROTO_TCP, TCP_USER_TIMEOUT, VANISHED_SECONDS * 1_000)
+        for name, value in _VANISHING_OPTIONS.items():
+            if hasattr(sockets, name):
+                listener.setsockopt(IPPROTO_TCP, getattr(sockets, name), value)
