@@ -12,6 +12,9 @@ from kvstore.storage.state.tables import Tables
 
 def live_keys(txn: Reader, tables: Tables, start: bytes, end: bytes, limit: int) -> tuple[set[bytes], bytes | None]:
     """Implement `StateStore.live_keys`. The result ends where the first layer reaches the limit."""
+    start, end = tables.empty.trim(start, end)
+    if start >= end:
+        return set(), None
     flushed = [key[1:] for key in _flushed_keys(txn, DATA + start, DATA + end, limit)]
     last = flushed[-1] if len(flushed) == limit else None
     live = set(flushed)

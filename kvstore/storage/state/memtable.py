@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from kvstore.base.limits import MIB
 from kvstore.storage.planes import HISTORY, HISTORY_END
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled
+from kvstore.storage.state.empty_ranges import EmptyRanges
 
 TAIL_KEYS_MAX = 512
 RUN_KEYS_MAX = 16_384  # bounds the time of one merge
@@ -27,9 +28,11 @@ MOVED_SHARE = 4  # a table with less than this part of deleted values is not flu
 
 
 class MemTable:
-    __slots__ = ("_has_gaps", "_tail", "_tail_sorted", "bytes", "commands", "data", "moved_bytes", "runs")
+    __slots__ = ("_empty", "_has_gaps", "_tail", "_tail_sorted", "bytes", "commands", "data", "moved_bytes", "runs")
 
-    def __init__(self) -> None:
+    def __init__(self, empty: EmptyRanges | None = None) -> None:
+        """`empty` learns of every key that `put` stores."""
+        self._empty = empty or EmptyRanges()
         self.data: dict[bytes, Held] = {}
         self.runs: list[tuple[bytes, ...]] = []
         self.bytes = 0  # keys, values and overhead
@@ -56,6 +59,8 @@ class MemTable:
             self.bytes -= len(old.value)
         if record is not None:
             self.bytes += len(record.value)
+            if self._empty.bounds:
+                self._empty.remove(key)
         return old
 
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:

@@ -512,6 +512,7 @@ class EnvStateStore(ABC):
     def _clear_cache(self) -> None:
         """Call whenever keys change other than through the active table."""
         self._counts.clear()
+        self._tables.empty.clear()
         if held := self._cache.clear():
             self.free(dismantled(held))
 

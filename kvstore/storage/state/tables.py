@@ -14,10 +14,13 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.planes import plane_ranges
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, ShardChange
 from kvstore.storage.records import decode_pairs
+from kvstore.storage.state.empty_ranges import EmptyRanges
 from kvstore.storage.state.memtable import MemTable
 
 LOOKED_KEYS_MAX = 2_048
 """Bounds the keys examined, including tombstones, per scan page and per step."""
+REMEMBERED_KEYS_MIN = 512
+"""A scan remembers a range as empty once it has skipped this many tombstones in a row."""
 
 Pairs = list[tuple[bytes, Record]]
 Window = Callable[[bytes, bytes, int, int, bool], tuple[list[tuple[bytes, bytes]], bool]]
@@ -28,7 +31,8 @@ class Tables:
     def __init__(self, find: Callable[[bytes], Record | None]) -> None:
         """`find` reads a key from the base and may raise DamagedRecord."""
         self._find = find
-        self.active = MemTable()
+        self.empty = EmptyRanges()
+        self.active = MemTable(self.empty)
         self.frozen: MemTable | None = None
         self.frozen_queued = False  # the writer owns it from then on
         self._forgotten: set[int] = set()  # shards whose install or destruction began since the freeze
@@ -57,7 +61,7 @@ class Tables:
         assert self.frozen is None, "freeze while a flush is in progress"
         self.active.seal()
         self.frozen = self.active
-        self.active = MemTable()
+        self.active = MemTable(self.empty)
         self._forgotten.clear()
 
     def take_frozen(self, changes: Mapping[int, ShardChange]) -> tuple[MemTable, dict[int, ShardChange]]:
@@ -71,6 +75,7 @@ class Tables:
         assert self.frozen_queued
         self.frozen = None
         self.frozen_queued = False
+        self.empty.clear()  # so that puts pay for the ranges only while there are tombstones
 
     @property
     def _unflushed(self) -> list[MemTable]:
@@ -112,11 +117,24 @@ class Tables:
         assert limit > 0
         items: Pairs = []
         bytes_left = bytes_max
-        looked = step = 0
+        looked = step = skipped = 0
+        edge = b""  # where the windows without a live key began
         while True:
+            if self.empty.bounds:
+                start, end = self.empty.trim(start, end)
+                if start >= end:
+                    return items, None
             room = limit - len(items)
             count = max(room + 1, step)
             pairs, bound = self._merged(window, start, end, count, max(bytes_left, 1), reverse)
+            if pairs:
+                skipped = 0
+            else:
+                edge = edge if skipped else end if reverse else start
+                skipped += 0 if bound is None else count
+                if skipped >= REMEMBERED_KEYS_MIN:
+                    after = end if bound is None else bound + b"\0"
+                    self.empty.add(*((bound or start, edge) if reverse else (edge, after)))
             taken = pairs[:room]
             bytes_left -= sum([len(key) + len(record.value) for key, record in taken])
             items += taken
