@@ -2,6 +2,8 @@
 
 Invariant: nothing is proposed that a member could not decode. An activated shard proves that all members run 0.3.
 Invariant: weighing reads at most PROBED_KEYS_MAX keys, and no values, whatever the frame holds.
+Invariant: long probes that find no end are rationed. A frame is weighed even if it is then refused, so the retries of
+           a large request could otherwise take all of the event loop's time.
 Invariant: the leader chooses the command, so apply never depends on a node's configuration or its view of the cluster
            version.
 """
@@ -26,6 +28,9 @@ from kvstore.wire.stream import Mutate, Refused
 
 PROBED_KEYS_MAX = FRAME_COST_MAX
 PROBE_KEYS_MIN = 8  # charged for each range, since finding its start takes time too
+SHORT_PROBE_KEYS = 128
+LONG_PROBE_MS = 50  # more than ten times what one takes
+LONG_PROBES_AT_ONCE = 8
 
 
 def check_features(
@@ -54,25 +59,40 @@ def check_features(
     return None if feature is None else refusal(frame_id, Code.UNAVAILABLE, version.refusal(feature))
 
 
-def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor) -> int:
-    """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be.
+class Weigher:
+    """Finds the cost of a shard's frames by counting the keys of their ranges."""
 
-    Raises DamagedRecord.
-    """
-    left = PROBED_KEYS_MAX
+    __slots__ = ("_paid_ms",)
 
-    def keys_in(start: bytes, end: bytes, limit: int) -> int:
-        nonlocal left
-        low, high = clamped(shard, start, end)
-        if low >= high:
-            return 0
-        if left <= 0:
+    def __init__(self) -> None:
+        self._paid_ms = 0  # when the long probes so far have been paid for
+
+    def is_rationed(self, now_ms: int) -> bool:
+        return self._paid_ms > now_ms + LONG_PROBES_AT_ONCE * LONG_PROBE_MS
+
+    def weigh(self, operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor, now_ms: int) -> int:
+        """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be.
+
+        Raises DamagedRecord.
+        """
+        left, longest = PROBED_KEYS_MAX, SHORT_PROBE_KEYS if self.is_rationed(now_ms) else PROBED_KEYS_MAX
+
+        def keys_in(start: bytes, end: bytes, limit: int) -> int:
+            nonlocal left
+            low, high = clamped(shard, start, end)
+            if low >= high:
+                return 0
+            if left <= 0:
+                return limit
+            found, last = store.live_keys(low, high, limit=(probed := min(limit, left, longest)))
+            left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
+            if last is None:
+                return min(limit, len(found))
+            if probed > SHORT_PROBE_KEYS:
+                self._paid_ms = max(self._paid_ms, now_ms) + LONG_PROBE_MS
             return limit
-        found, last = store.live_keys(low, high, limit=(probed := min(limit, left)))
-        left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
-        return min(limit, len(found)) if last is None else limit
 
-    return min(traits.cost(operations, 0, keys_in), WINDOW_FIRST)
+        return min(traits.cost(operations, 0, keys_in), WINDOW_FIRST)
 
 
 def command_of(frame: Mutate, environment: Environment) -> Write:

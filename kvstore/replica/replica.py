@@ -38,7 +38,7 @@ from kvstore.replica.backlog import HEAVY_COST, lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
-from kvstore.replica.frames import check_features, command_of, weigh
+from kvstore.replica.frames import Weigher, check_features, command_of
 from kvstore.replica.healing import Healing
 from kvstore.replica.large_results import NO_ROOM, LargeResults
 from kvstore.replica.lease_clock import LeaseClock
@@ -76,9 +76,9 @@ class Replica:
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
-        "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
-        "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log",
-        "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "_weigher", "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed",
+        "group", "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits",
+        "log", "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
         "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
@@ -105,6 +105,7 @@ class Replica:
         self.maintainer = Maintainer(self.proposals, environment)
         self.lock_waits = LockWaits(self.proposals, environment)
         self.large_results = LargeResults(environment)
+        self._weigher = Weigher()
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         context_prefix = f"{replica_id}.{environment.boot}.".encode()
@@ -308,11 +309,13 @@ class Replica:
             environment.metrics.proposals_dropped += count if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
             return None
-        keyspace, size = state.descriptor.keyspace, len(frame.operations)
+        keyspace, size, now_ms = state.descriptor.keyspace, len(frame.operations), environment.clock.boot_ms()
         if traits.PLAIN.issuperset(map(type, operations)):
-            work, kind = count, _PLAIN
+            work, kind, is_estimate = count, _PLAIN, False
         else:
-            work, kind = weigh(operations, environment.state_store, state.descriptor), traits.least_urgent(operations)
+            is_estimate = self._weigher.is_rationed(now_ms)
+            work = self._weigher.weigh(operations, environment.state_store, state.descriptor, now_ms)
+            kind = traits.least_urgent(operations)
         cost = work + size // COST_BYTES
         lane = lane_of(kind, cost, size)
         if self.proposals.backlog.keyspace != keyspace:
@@ -320,7 +323,7 @@ class Replica:
         heavy = work > HEAVY_COST and lane == BULK and work - traits.count(operations) > HEAVY_COST
         if kind is not _PLAIN and state.leases.has_keys:
             heavy = heavy or state.leases.most_deleted(operations) > HEAVY_COST
-        if (refused := self._check_capacity(frame, operations, work, lane, heavy)) is not None:
+        if (refused := self._check_capacity(frame, operations, work, lane, heavy, is_estimate)) is not None:
             if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
                 environment.metrics.proposals_dropped += count
                 environment.metrics.keyspace_shed[keyspace] += cost
@@ -330,7 +333,6 @@ class Replica:
             environment.metrics.lock_refusals += count
             reply(Results(frame.id, state.stamp, [LOCKED] * count))
             return None
-        now_ms = environment.clock.boot_ms()
         if now_ms < self.large_results.until_ms or not self.proposals.staged:
             if (reserved := self.large_results.reserve(state.descriptor, operations, reply)) is None:
                 environment.metrics.proposals_dropped += count
@@ -358,10 +360,12 @@ class Replica:
         return request
 
     def _check_capacity(
-        self, frame: Mutate, operations: Sequence[Mutation], work: int, lane: int, heavy: bool
+        self, frame: Mutate, operations: Sequence[Mutation], work: int, lane: int, heavy: bool, is_estimate: bool
     ) -> Refused | None:
         environment = self.environment
         if work > FRAME_COST_MAX and len(operations) > 1:
+            if is_estimate:  # it may fit once it has been counted
+                return refusal(frame.id, Code.OVERLOADED, "the shard has too many requests for large ranges")
             return refusal(frame.id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
         if environment.disk_full and (error := traits.over_limit(operations, traits.adds_data, DiskFull())):
             return refusal(frame.id, error.code, error.message)

@@ -16,6 +16,7 @@ from kvstore.replica import backlog as backlog_module
 from kvstore.replica.admission import WINDOW_FIRST
 from kvstore.replica.backlog import ALLOWANCES, NODE_WINDOW, Backlog
 from kvstore.replica.environment import KeyspaceSettings
+from kvstore.replica.frames import LONG_PROBES_AT_ONCE, SHORT_PROBE_KEYS
 from kvstore.router.local import overloaded
 from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
@@ -76,6 +77,24 @@ async def test_a_range_is_weighed_by_the_keys_that_it_holds():
         first = leader.replica.raw.last_index
         await asyncio.gather(*map(leader.mutate, deletes))
         assert leader.replica.raw.last_index - first == 3 * 1_000 // ENTRY_OPERATIONS_MAX + 1
+
+
+@simulated
+async def test_a_flood_of_large_ranges_is_weighed_cheaply_and_makes_no_frame_too_large(monkeypatch):
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        for name in (b"a", b"b", b"c"):
+            await leader.mutate(batch(name))
+        store, probed = leader.environment.state_store, []
+        live_keys = store.live_keys
+        monkeypatch.setattr(store, "live_keys", lambda *at, limit: probed.append(limit) or live_keys(*at, limit=limit))
+        flood = [leader.mutate(Txn(0, [], [Scan(0, b"a", b"c")], [])) for _ in range(200)]
+        assert sum(limit > SHORT_PROBE_KEYS for limit in probed) == LONG_PROBES_AT_ONCE + 1
+        deletes = [DeleteRange(0, name, name + b"0200") for name in (b"a", b"b", b"c")]
+        assert is_shed(leader.mutate(*deletes))
+        await asyncio.gather(*flood)
+        await asyncio.sleep(0.1)
+        assert [one.deleted for one in (await leader.mutate(*deletes)).results] == [200] * 3
 
 
 @simulated
