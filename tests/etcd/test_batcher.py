@@ -9,6 +9,7 @@ from jepsen.sim.loop import simulated
 from kvstore.api.etcd import batcher as batching
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.deletes import patient
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
 from kvstore.base.pool import Pool
@@ -143,6 +144,25 @@ async def test_cancelled_requests_do_not_affect_the_others():
     futures[1].cancel()
     assert await outcomes(futures[2:]) == KEYS[2:]
     assert [one["keys"] for one in service.calls] == [KEYS[1:]]
+
+
+@simulated
+async def test_a_patient_call_ends_once_all_its_callers_have_left():
+    class Locked(Service):
+        async def execute(self, keyspace, operations, **options):
+            await asyncio.sleep(options["timeout_ms"] / 2_000)
+            return await super().execute(keyspace, operations, **options)
+
+    service, batcher = Locked(), Batcher()
+    first, second = put_all(batcher, patient(service.call()), KEYS[:2])
+    abandoned = put_all(batcher, patient(service.call(keyspace="other")), KEYS[2:4])
+    await asyncio.sleep(0.3)
+    for future in (first, *abandoned):
+        future.cancel()
+    assert await second == KEYS[1]
+    await asyncio.sleep(1)
+    assert [one["keys"] for one in service.calls] == [KEYS[:2]]
+    assert batcher.memory.requests.used == 0
 
 
 @simulated

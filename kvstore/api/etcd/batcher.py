@@ -4,6 +4,8 @@ Invariant: only requests with the same keyspace and credentials share a call. A 
            divided until the refusal reaches only the requests that caused it.
 Invariant: a session serves one call at a time, and the router repeats that call across leader changes. A write is sent
            in another call only after a definite failure, so it is applied at most once.
+Invariant: a patient call (deletes.py) ends once all its callers have left. Otherwise the attempts of a client that
+           gives up early would pile up behind a large delete, and delete keys long after their deadlines.
 Invariant: renewals share no call with other requests, so they keep their priority.
 Invariant: reads of single keys share no call with reads of ranges, which wait for their turn in the shard.
 """
@@ -27,6 +29,7 @@ from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import (
     COST_BYTES,
+    DEADLINE_MS_MAX,
     ENTRY_OPERATIONS_MAX,
     FRAME_OPERATIONS_MAX,
     KIB,
@@ -258,6 +261,10 @@ class Batcher:
         self._batches[batch] = asyncio.get_running_loop().create_task(self._run(batch, resume))
 
     async def _run(self, batch: _Batch, resume: Resume | None) -> None:
+        if batch.requests[0].call.timeout_ms == DEADLINE_MS_MAX:
+            for request in batch.requests:
+                if isinstance(request.receiver, asyncio.Future):
+                    request.receiver.add_done_callback(partial(self._end_if_abandoned, batch))
         try:
             await self._complete(batch.requests, batch.mode, batch.deadline, resume)
         except Exception as error:
@@ -265,6 +272,11 @@ class Batcher:
         finally:
             if batch in self._batches:
                 self._release(batch)
+
+    def _end_if_abandoned(self, batch: _Batch, future: asyncio.Future[Any]) -> None:
+        task = self._batches.get(batch)
+        if future.cancelled() and task is not None and all(one.receiver.done() for one in batch.requests):
+            task.cancel()
 
     def _release(self, batch: _Batch) -> None:
         del self._batches[batch]
