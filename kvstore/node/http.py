@@ -26,7 +26,6 @@ from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.connection_slots import ConnectionSlots
 from kvstore.api.http.problems import problem_of
 from kvstore.api.http.server import ApiRunner
-from kvstore.api.http.sockets import keep_alive
 from kvstore.api.http.tls_site import TlsSite
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
@@ -68,7 +67,6 @@ def bind_address(address: str) -> socket.socket:
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        keep_alive(listener)
         listener.bind((host, port))
         listener.listen(BACKLOG)
     except OSError as error:

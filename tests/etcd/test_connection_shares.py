@@ -2,17 +2,18 @@
 
 import http.client
 import json
+import os
 import socket
 import sys
 from contextlib import ExitStack, closing
 
+import psutil
 import pytest
 
 from kvstore.api.http.sockets import VANISHED_SECONDS
 from kvstore.base.config import split_address
 from kvstore.base.memory import Memory
 from kvstore.client import KVError, SyncClient
-from kvstore.node.http import bind_address
 from kvstore.testing.polling import eventually
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import fetch
@@ -70,9 +71,14 @@ def test_other_keyspaces_and_administrators_still_connect(connects, monkeypatch)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP options")
 def test_accepted_connections_end_when_the_other_host_vanishes():
-    with bind_address("127.0.0.1:0") as listener, socket.create_connection(listener.getsockname()):
-        listener.settimeout(10)
-        with listener.accept()[0] as accepted:
-            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < VANISHED_SECONDS
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == VANISHED_SECONDS * 1_000
+    with EtcdCluster(1) as cluster, ExitStack() as exits:
+        assert rest(exits, cluster)
+        assert grpc(exits, cluster)
+        ports = {split_address(address)[1] for address in (cluster.address("n1"), cluster.etcd_address("n1"))}
+        accepted = [one for one in psutil.Process().net_connections() if one.raddr and one.laddr.port in ports]
+        assert {one.laddr.port for one in accepted} == ports
+        for one in accepted:
+            with socket.socket(fileno=os.dup(one.fd)) as copy:
+                assert copy.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                assert copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < VANISHED_SECONDS
+                assert copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == VANISHED_SECONDS * 1_000

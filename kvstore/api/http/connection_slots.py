@@ -74,7 +74,7 @@ class ConnectionSlots:
             return True
         self._clients[transport] = share = self._shares.take(keyspace)
         if share is None:
-            self.count_refusal(f" of keyspace {keyspace!a} near")
+            self.count_refusal(keyspace)
         return share is not None
 
     def claim_reserved(self, transport: SlotHolder, request: web.BaseRequest) -> bool:
@@ -112,7 +112,9 @@ class ConnectionSlots:
         self._provisional[transport] = True
         self.count_refusal()
 
-    def count_refusal(self, which: str = " over") -> None:
+    def count_refusal(self, keyspace: str | None = None) -> None:
+        """`keyspace`: the one that has used up its share, if that is the cause."""
         self._metrics.connections_refused += 1
-        text = f"refusing client connections{which} the limit of {self.budget.clients}: {remedy_for(self.budget)}"
+        which = "over" if keyspace is None else f"of keyspace {keyspace!a} near"
+        text = f"refusing client connections {which} the limit of {self.budget.clients}: {remedy_for(self.budget)}"
         self._log.warn("refused", text, now=asyncio.get_running_loop().time())

@@ -23,6 +23,7 @@ from aiohttp import web
 
 from kvstore.api.http.connection import Connection
 from kvstore.api.http.server import BoundedServer
+from kvstore.api.http.sockets import keep_alive
 from kvstore.base.config import Phase
 from kvstore.transport.quiet_log import QuietLog
 
@@ -66,6 +67,7 @@ class TlsSite(web.BaseSite):
         self._bounded, self._state, self._tls = server, server.state, server.state.tls
         self._listener = listener
         listener.setblocking(False)
+        keep_alive(listener)
         self._loop = asyncio.get_running_loop()
         self._opening: dict[asyncio.Task[None], AcceptedSocket] = {}
         self._handshakes: dict[AcceptedSocket, None] = {}  # oldest first

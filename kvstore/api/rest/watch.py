@@ -20,6 +20,7 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.connection import close_on_eof, push
+from kvstore.api.http.connection_slots import KEYSPACE_RATIO
 from kvstore.api.http.encoding import bytes_field, found_json
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.large_documents import PIECE_BYTES
@@ -41,7 +42,6 @@ from kvstore.wire.events import Event
 
 KEEPALIVE_SECONDS = 10.0  # only a write reveals that the client has left
 CONNECTIONS_SHARE = 0.8  # of the node's client connections; the rest stay free for requests
-KEYSPACE_RATIO = 9  # one keyspace may use 90% of those
 
 _FLAGS = ("initial", "previous", "progress", "all_ids")
 _RANGE = ("prefix", "start", "end")
