@@ -12,6 +12,8 @@ from typing import Any
 
 from kvstore.base.damage_text import unrepaired_shards
 
+LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
@@ -47,6 +49,26 @@ class NodeView:
         return bool(unrepaired_shards(self.raw.get("disk"))) or any(
             row.get("problem") or row.get("damaged") for row in self.raw.get("shards", ())
         )
+
+
+def is_beyond_budget(status: Mapping[str, Any]) -> bool:
+    memory = status.get("memory") or {}  # absent before 0.5
+    return 0 < (memory.get("budget_bytes") or 0) < (memory.get("used_bytes") or 0)
+
+
+def lagging(nodes: Sequence[NodeView]) -> list[str]:
+    """The nodes with a voter that has applied much less than another. A learner is expected to be behind."""
+    newest: dict[int, int] = {}
+    for node in nodes:
+        for shard, replica in node.replicas.items():
+            newest[shard] = max(newest.get(shard, 0), replica.applied)
+    return [
+        node.name
+        for node in nodes
+        if any(
+            one.role != "learner" and newest[one.shard] - one.applied > LAG_ENTRIES for one in node.replicas.values()
+        )
+    ]
 
 
 def node_view(status: Mapping[str, Any], *, name: str, address: str) -> NodeView:

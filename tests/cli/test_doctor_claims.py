@@ -146,10 +146,37 @@ async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
         output = (await asyncio.to_thread(ctl, "doctor", exit_code=1)).stdout
         await until(lambda: cluster.nodes["n1"].admin.status()["isolated"])
         status = (await asyncio.to_thread(ctl, "status")).output
+        alone = (await asyncio.to_thread(Kvctl(cluster.address("n1")), "doctor", exit_code=1)).stdout
+    assert f"it is http://{cluster.address('n1')} that is cut off" in alone
+    assert "0 of 0" not in alone
     assert "hearing none of their peers: n1\n" in status
     assert " healthy" not in status  # its own record may already say "unhealthy"
     assert output.startswith("2 of 3 nodes alive")
     assert "no quorum" not in output
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda status: [one.update(applied=one["applied"] + 5_000) for one in status["shards"]], "catching up: n2"),
+        (lambda status: status["memory"].update(budget_bytes=1), "beyond the memory budget: n1"),
+    ],
+    ids=["lag", "memory"],
+)
+async def test_status_does_not_call_a_lagging_or_swollen_node_healthy(monkeypatch, change, said):
+    async with LocalCluster(nodes=2, **QUICK) as cluster:
+        await replicated(cluster)
+        describe = NodeStatus.status
+
+        def changed(self):
+            if (status := describe(self))["name"] == "n1":
+                change(status)
+            return status
+
+        monkeypatch.setattr(NodeStatus, "status", changed)
+        output = (await asyncio.to_thread(Kvctl(cluster.address("n1")), "status")).output
+    assert said in output
+    assert " healthy" not in output
 
 
 async def test_top_passes_over_a_node_at_its_connection_limit():

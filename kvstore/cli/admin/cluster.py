@@ -22,7 +22,9 @@ from kvstore.cli.cluster_status import (
     NodeView,
     ShardView,
     incomplete_keyspaces,
+    is_beyond_budget,
     is_replacing,
+    lagging,
     node_view,
     reasons_of,
     shard_views,
@@ -72,7 +74,9 @@ async def status(target: Target) -> None:
     incomplete = incomplete_keyspaces(view.raw for view in views)
     unhealthy = [view for view in views if reasons_of(view.raw)]
     isolated = [view.name for view in views if view.raw.get("isolated")]  # it cannot tell who is at fault
-    has_trouble = unchecked or damaged or unhealthy or incomplete or isolated
+    behind = [name for name in lagging(views) if name not in damaged]
+    swollen = [view.name for view in views if is_beyond_budget(view.raw)]
+    has_trouble = unchecked or damaged or unhealthy or incomplete or isolated or behind or swollen
     healthy = not has_trouble and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
@@ -104,6 +108,10 @@ async def status(target: Target) -> None:
         note(f"hearing none of their peers: {', '.join(isolated)}")
     if damaged:
         note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
+    if behind:
+        note(f"catching up: {', '.join(behind)}")
+    if swollen:
+        note(f"beyond the memory budget: {', '.join(swollen)}; run kvctl doctor")
     if orphans:
         note(f"without a leader: shard {', '.join(orphans)}")
     if incomplete:

@@ -133,7 +133,8 @@ def _skipped(evidence: Evidence) -> Iterator[Finding]:
 def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
     observed = evidence.observed
     shards = counted(len(evidence.groups), "shard")
-    click.echo(f"{observed.nodes_up} of {len(observed.nodes)} nodes alive, {shards}, seen from {observed.endpoint}")
+    nodes = f"{observed.nodes_up} of {len(observed.nodes)} nodes alive" if observed.nodes else "members unknown"
+    click.echo(f"{nodes}, {shards}, seen from {observed.endpoint}")
     for finding in findings:
         mark, colour = MARKS[finding.level]
         click.echo()

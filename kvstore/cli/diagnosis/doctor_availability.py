@@ -23,6 +23,10 @@ from kvstore.recovery.findings import listing
 
 def quorums(evidence: Evidence) -> Iterator[Finding]:
     """Shards without a quorum, grouped by the down nodes that cause it."""
+    observed = evidence.observed
+    ask_others = (
+        f"kvctl doctor --endpoints ANOTHER_NODE  # if the others run, it is {observed.endpoint} that is cut off"
+    )
     for down, shards in _grouped(evidence, without_quorum(evidence)):
         enough = shards[-1]
         needed = max(len(shard.voters) // 2 + 1 - len(evidence.live_voters(shard)) for shard in shards)
@@ -34,6 +38,7 @@ def quorums(evidence: Evidence) -> Iterator[Finding]:
             + meta_note(shards),
             next=[
                 f"start {'one' if needed == 1 else needed} of {', '.join(down)} again (systemctl start kvstore)",
+                *([] if observed.sees_majority else [ask_others]),
                 "only if those disks are permanently lost: kvctl restore --help; without a backup, kvctl recover "
                 "--help",
             ],

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.health import STALLS, Ailment
+from kvstore.cli.cluster_status import is_beyond_budget
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.diagnosis.observed import NodeSeen
 from kvstore.cli.render import bytes_text, duration_text
@@ -68,8 +69,8 @@ def _slow_disk(node: NodeSeen) -> Finding:
 def memory(evidence: Evidence) -> Iterator[Finding]:
     for name, status in evidence.statuses.items():
         sizes = status.get("memory") or {}  # absent before 0.5
-        used, budget = sizes.get("used_bytes") or 0, sizes.get("budget_bytes") or 0
-        if 0 < budget < used:
+        if is_beyond_budget(status):
+            used, budget = sizes["used_bytes"], sizes["budget_bytes"]
             yield Finding(
                 check="memory",
                 level=WARNING,

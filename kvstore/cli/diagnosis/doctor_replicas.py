@@ -7,6 +7,7 @@ from typing import Any
 
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
+from kvstore.cli.cluster_status import LAG_ENTRIES
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor_availability import meta_note, without_quorum
 from kvstore.cli.diagnosis.evidence import (
@@ -21,8 +22,6 @@ from kvstore.cli.render import counted
 from kvstore.placement.model.observed import NodeView
 from kvstore.placement.model.view import homes, meta_voters_wanted
 from kvstore.recovery.findings import listing
-
-LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 
 
 def inconsistent(evidence: Evidence) -> Iterator[Finding]:

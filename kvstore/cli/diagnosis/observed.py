@@ -142,6 +142,11 @@ class Observed:
     def nodes_up(self) -> int:
         return sum(node.is_up for node in self.nodes.values())
 
+    @property
+    def sees_majority(self) -> bool:
+        """If not, the node that answered may be the one that is cut off."""
+        return 2 * self.nodes_up > len(self.nodes)
+
     def take(self, event: str, body: dict[str, Any]) -> bool:
         """Apply an event. Returns True for a status update ("beat")."""
         if event == "hello":
@@ -309,7 +314,7 @@ async def look(rest: Rest, *, beats: int = 1) -> Observed:
     """
     endpoints = tuple(dict.fromkeys(rest.endpoints))
     best = last = await _look_at(rest, endpoints, beats)
-    while 2 * best.nodes_up <= len(best.nodes):
+    while not best.sees_majority:
         if not (others := endpoints[endpoints.index(last.endpoint) + 1 :]):
             break
         try:
