@@ -5,6 +5,8 @@ finished queueing can send immediately instead.
 
 Invariant: the handler receives frames in the order that the peer queued them, and none after `stop`.
 Invariant: messages beyond settings.queue_bytes_max are dropped and counted; Raft retransmits them.
+Invariant: a frame with vitals fills a packet, so a link that has begun to drop full-sized ones falls silent. Otherwise
+           a leader that no large request can reach would keep its followers, whose links carry only small messages.
 
 Called by: peer_link, which owns the task that calls `run`.
 """
@@ -58,7 +60,7 @@ class LinkStats:
 
 
 class PeerConnection:
-    """`cut` aborts the TCP connection, discarding queued data."""
+    """`cut` aborts the TCP connection, discarding queued data. `padding` is added to frames with vitals."""
 
     def __init__(
         self,
@@ -67,6 +69,8 @@ class PeerConnection:
         cut: Callable[[], None],
         settings: TransportSettings,
         stats: LinkStats,
+        *,
+        padding: int = 0,
     ) -> None:
         self.hello = hello
         self.queued_bytes = 0
@@ -75,6 +79,7 @@ class PeerConnection:
         self._cut = cut
         self._settings = settings
         self._stats = stats
+        self._padding = padding
         loop = asyncio.get_running_loop()
         self._loop = loop
         self._queue: deque[tuple[int, list[GroupMessage]]] = deque()
@@ -256,7 +261,7 @@ class PeerConnection:
         removed, self._removed = self._removed, []
         self._beat_due = False
         self.queued_bytes -= size
-        frame = encode(messages, removed, self._vitals)
+        frame = encode(messages, removed, self._vitals, padding=self._padding)
         self._vitals = None
         stats = self._stats
         stats.frames_sent += 1

@@ -29,7 +29,8 @@ PATHS = {
 }
 PEER_HEADER = "Kv-Peer"
 """Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
-PADDING = {"Kv-Padding": "-" * 2_000}
+PACKET_BYTES_MAX = 9_600  # fills a jumbo frame
+PADDING = {f"Kv-Padding-{number}": "-" * (PACKET_BYTES_MAX // 2) for number in (1, 2)}  # a header has at most 8 kB
 """Makes a link that drops full-sized packets fail to connect, so that it counts as cut. Otherwise it would pass every
 probe, and stall at the first large message after each reconnection."""
 _UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel drops unsent data; otherwise a close lingers for minutes
@@ -146,6 +147,16 @@ def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS_MAX)
     except OSError:
         pass  # already closed; the next use reports it
+
+
+def packet_bytes(channel: Channel) -> int:
+    """The data that fills one of the connection's packets. 0 if that is unknown, or huge as on loopback."""
+    raw = channel.get_extra_info("socket")
+    try:
+        size: int = 0 if raw is None else raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+    except OSError:
+        return 0
+    return size if size <= PACKET_BYTES_MAX else 0
 
 
 def let_go(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:

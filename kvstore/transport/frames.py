@@ -1,8 +1,8 @@
 """The wire encoding of Raft messages.
 
-A frame is MessagePack [version, messages, removed, vitals] and carries many groups. Entries are stored in columns
-(first index, run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each copy a
-payload once.
+A frame is MessagePack [version, messages, removed, vitals, padding] and carries many groups. Entries are stored in
+columns (first index, run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each
+copy a payload once.
 
 Frames above `PART_BYTES_MAX` are sent in parts, which limits what an unauthenticated peer can make the receiver buffer.
 A part starts with 0xC1, which MessagePack never uses.
@@ -114,6 +114,7 @@ class _WireFrame(msgspec.Struct, array_like=True):
     messages: Annotated[list[_WireMessage], msgspec.Meta(max_length=FRAME_MESSAGES_MAX)]
     removed: Annotated[list[Removed], msgspec.Meta(max_length=REMOVED_MAX)] = []
     vitals: Vitals | None = None
+    padding: msgspec.Raw = msgspec.Raw()
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -135,10 +136,12 @@ def message_bytes_max(message: Message) -> int:
     return size
 
 
-def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = (), vitals: Vitals | None = None) -> bytes:
-    """One frame. The caller keeps the counts and sizes below the limits."""
+def encode(
+    messages: Sequence[GroupMessage], removed: Sequence[Removed] = (), vitals: Vitals | None = None, *, padding: int = 0
+) -> bytes:
+    """One frame. The caller keeps the counts and sizes below the limits. Only vitals are padded."""
     frame = (FRAME_VERSION, [_encodable(one.group, one.message) for one in messages], removed)
-    return _encode(frame if vitals is None else (*frame, vitals))
+    return _encode(frame if vitals is None else (*frame, vitals, bytes(padding)))
 
 
 def decode(data: bytes) -> Frame:

@@ -28,7 +28,7 @@ from kvstore.base.tasks import Tasks, report_bug
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.crash_detection import Reach, probe
-from kvstore.transport.dial import PATHS, Dialed, TlsFailed, dial, let_go, set_socket_options
+from kvstore.transport.dial import PATHS, Dialed, TlsFailed, dial, let_go, packet_bytes, set_socket_options
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_listener, refuse
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
@@ -395,7 +395,7 @@ class WebSocketTransport:
         """Make the connection active and run it until it closes."""
         assert self._handler is not None
         peer = self._peer(hello.node)
-        connection = PeerConnection(channel, hello, cut, self._settings, peer.stats)
+        connection = PeerConnection(channel, hello, cut, self._settings, peer.stats, padding=packet_bytes(channel))
         if peer.connection is not None:
             peer.connection.stop(Fault.REPLACED, "replaced by a new connection from the same node")
         peer.connection = connection

@@ -20,6 +20,7 @@ from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 from kvstore.transport.frames import PART_BYTES_MAX, WEBSOCKET_BYTES_MAX, encode
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_dialer
+from kvstore.transport.peer_dialer import PeerDialer
 from kvstore.transport.protocol import GroupMessage
 from kvstore.wire.channel import WebSocketChannel
 from kvstore.wire.plain_channel import PlainChannel
@@ -468,6 +469,27 @@ async def test_a_connection_opens_with_more_than_one_packet() -> None:
     await two.start()
     await one.start({two.node: proxy.address})
     await one.handler.until_event("up", two.node, two.boot)
-    assert forwarded[0] > 1_500
+    assert forwarded[0] > 9_216  # the largest usual jumbo frame
     await stop_all(one, two)
     await proxy.stop()
+
+
+@pytest.mark.parametrize("segment_bytes", [1_460, 8_960])
+async def test_vitals_fill_a_packet_in_both_directions(monkeypatch, segment_bytes) -> None:
+    """So an open connection falls silent once its link drops full-sized packets."""
+
+    def make_socket(self, info):
+        made = socket.socket(*info[:3])
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
+        return made
+
+    monkeypatch.setattr(PeerDialer, "make_socket", make_socket)
+    one, two = Node("n1"), Node("n2")
+    await connect(one, two)
+    for sender, receiver in ((one, two), (two, one)):
+        stats = receiver.transport.stats()[sender.node]
+        before = stats.bytes_received
+        sender.transport.send_vitals(receiver.node, Vitals())
+        await receiver.handler.until_event("vitals", sender.node, Vitals())
+        assert segment_bytes - 12 < stats.bytes_received - before < segment_bytes + 1_000  # TCP options take 12
+    await stop_all(one, two)
