@@ -199,7 +199,7 @@ def test_progress_outlives_compaction_and_old_tokens_fail():
 
 
 def test_open_watches_take_from_the_memory_budget_and_one_stream_leaves_room_for_others(monkeypatch):
-    monkeypatch.setattr(hub, "FEW_WATCHES", 1)
+    monkeypatch.setattr("kvstore.service.watch.watcher.FEW_WATCHES", 1)
 
     async def scenario(world):
         pool = world.cluster.machines["n1"].node.host.environment.memory.open_watches

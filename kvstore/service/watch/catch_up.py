@@ -2,12 +2,14 @@
 
 Invariant: a keyspace has at most WORKERS_MAX pages in flight, and a watcher at most one.
 Invariant: a watcher's position advances only over what it is sent.
+Invariant: three queues take turns, so that neither a stream with many watches nor long replays hold up a watcher that
+           needs only a page.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
 
@@ -36,26 +38,32 @@ class CatchUp:
         self._tasks = tasks
         self._metrics = metrics
         self._charge = charge
-        self._queue: OrderedDict[Watcher, None] = OrderedDict()
+        self._turns: deque[OrderedDict[Watcher, None]] = deque(OrderedDict() for _ in range(3))
+        self._first_pages, self._later_pages, self._crowds = self._turns
         self._workers = 0
 
-    def add(self, watcher: Watcher) -> None:
+    def add(self, watcher: Watcher, *, again: bool = False) -> None:
         if not watcher.is_ready():
-            watcher.on_ready = self.add
+            watcher.on_ready = partial(self.add, again=again)
             return
-        self._queue[watcher] = None
+        queue = self._crowds if watcher.is_one_of_many else self._later_pages if again else self._first_pages
+        queue[watcher] = None
         if self._workers < WORKERS_MAX:
             self._workers += 1
             self._tasks.spawn(self._work())
 
     def remove(self, watcher: Watcher) -> None:
-        self._queue.pop(watcher, None)
+        for queue in self._turns:
+            queue.pop(watcher, None)
 
     async def _work(self) -> None:
         slices = self._source.slices()
         try:
-            while self._queue:
-                watcher, _ = self._queue.popitem(last=False)
+            while any(self._turns):
+                self._turns.rotate()
+                if not self._turns[0]:
+                    continue
+                watcher, _ = self._turns[0].popitem(last=False)
                 await slices.next()
                 try:
                     self._charge()
@@ -65,7 +73,7 @@ class CatchUp:
                 except KVError as error:
                     watcher.close(error)
                 if not self._feed.join(watcher):
-                    self.add(watcher)
+                    self.add(watcher, again=True)
         finally:
             self._workers -= 1
 

@@ -47,6 +47,9 @@ PAUSE_SECONDS_MAX = 0.05
 WAKEUPS_PER_SLICE = 32  # a woken task takes about 50 us
 HURRY_BYTES = 8 * MIB  # with this much waiting for the next round, groups that match many changes fall behind
 HURRY_CHANGES_MAX = 64
+LATE_SECONDS = 0.5  # then a round that holds up the next one leaves behind the small groups with several changes
+LATE_CHANGES_MAX = 4
+SMALL_GROUP_WATCHERS = 8  # a larger one shares its frames, which it cannot do while catching up
 WAITING_BYTES_MAX = 32 * MIB  # with this much, the round ends without pausing
 
 _GroupKey = tuple[bytes, bytes, bool, bool]
@@ -68,6 +71,7 @@ class Feed:
         self._waiting: list[Delta] = []  # within the frontier, for the next round
         self._waiting_bytes = 0
         self._round: Steps[None] | None = None
+        self._late_at = 0.0  # for that round
         self._wakeups = 0
 
     @property
@@ -188,11 +192,14 @@ class Feed:
     def _send_round(self) -> Steps[None]:
         """Send each affected group one frame. Between rounds, no live watcher is ahead of another."""
         parts, self._waiting, self._waiting_bytes = self._waiting, [], 0
-        frames = 0
+        frames, self._late_at = 0, asyncio.get_running_loop().time() + LATE_SECONDS
         try:
             for bucket, deltas in (yield from self._match(parts)):
                 plain: list[Delta] = []  # without previous records, shared by the bucket's groups
                 for group in list(bucket):
+                    if not any(group.watchers.values()):  # or thousands that are behind would delay every round
+                        yield None
+                        continue
                     if not group.previous and not plain:
                         plain = [replace(one, changes=without_previous(one.changes)) for one in deltas]
                     frames += yield from self._send_changes(group, deltas if group.previous else plain)
@@ -230,13 +237,19 @@ class Feed:
         ]
         if not deltas:
             return 0
-        if sum([size_of(one.changes) for one in deltas]) > FRAME_BYTES_MAX:
+        count = sum([len(one.changes) for one in deltas])
+        if self._is_too_late(group, count) or sum([size_of(one.changes) for one in deltas]) > FRAME_BYTES_MAX:
             return (yield from self._send(group, None))
-        data, count = for_stream(deltas), sum([len(one.changes) for one in deltas])
+        data = for_stream(deltas)
         sent = yield from self._send(group, data)
         self._metrics.watch_events += sent * count
         self._metrics.keyspace_cost[self._source.keyspace] += sent + cost_of(count, data)
         return sent
+
+    def _is_too_late(self, group: Group, changes: int) -> bool:
+        """Each round has the changes that arrived during the last, so costly rounds would grow longer and longer."""
+        is_costly = changes > LATE_CHANGES_MAX and len(group.watchers) <= SMALL_GROUP_WATCHERS
+        return is_costly and bool(self._waiting) and asyncio.get_running_loop().time() > self._late_at
 
     def _send(self, group: Group, data: msgspec.Raw | None, *, progress: bool = False) -> Steps[int]:
         """Return how many live watchers were sent the data. The rest, or all without data, fall behind."""

@@ -35,7 +35,6 @@ from kvstore.wire.stream import Poll, Watch
 
 logger = logging.getLogger(__name__)
 
-FEW_WATCHES = 100  # of one stream
 NODE_WATCHES_MAX = 100_000  # so one keyspace can have 50,000
 TICK_SECONDS = 0.5
 PROGRESS_SECONDS = 5.0
@@ -95,7 +94,7 @@ class WatchHub:
 
     def _admit(self, watcher: Watcher) -> None:
         """Streams with many watches get half of the memory, so they leave room for others in their keyspace."""
-        name, lane = watcher.request.keyspace, BEGUN if watcher.sink.watch_count() < FEW_WATCHES else BULK
+        name, lane = watcher.request.keyspace, BULK if watcher.is_one_of_many else BEGUN
         if not self._watches.allows(name, watcher.weight):
             problem = "this node serves no more watches of the keyspace"
         elif self._memory.admit(name, watcher.size, lane) is None:

@@ -14,6 +14,7 @@ from kvstore.base.position import UNLISTED, Position
 from kvstore.service.authenticator import Caller
 from kvstore.wire.stream import Watch
 
+FEW_WATCHES = 100  # of one stream
 WATCH_BYTES = 2_048  # of memory, besides its bounds and token
 WEIGHT_BYTES = 4_096  # a watch counts once more towards the limits for this much of bounds and token
 
@@ -78,6 +79,10 @@ class Watcher:
         self.closed = False
         self.on_close = on_close
         self.on_ready: Callable[[Watcher], None] | None = None  # set while it is behind and waits for its reader
+
+    @property
+    def is_one_of_many(self) -> bool:
+        return self.sink.watch_count() >= FEW_WATCHES
 
     def is_ready(self) -> bool:
         """Once the keyspace has used its share of buffers, only readers that keep up get more."""
