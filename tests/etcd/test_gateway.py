@@ -6,14 +6,18 @@ import fnmatch
 import http.client
 import json
 import re
+import sys
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.transport.gateway import BODY_BYTES_MAX
+from kvstore.api.etcd.transport.gateway_stream import JsonStream
 from kvstore.api.etcd.unsupported import REPLACEMENTS
+from kvstore.base.pool import Pool
 from kvstore.cli import main
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
@@ -187,6 +191,20 @@ def test_a_stopping_node_ends_its_streams_and_the_other_reports_no_leader(key):
 
 
 @pytest.mark.slow
+async def test_a_stream_that_is_cut_off_keeps_no_unsent_response():
+    response, message = Mock(prepare=AsyncMock(side_effect=ConnectionResetError)), bytes(1_000_000)
+    stream = JsonStream(Mock(), Mock(keyspace="etcd"), Mock(), response, Pool(10_000_000))
+    references = sys.getrefcount(message)
+
+    async def handler():
+        stream.send(b"")
+        stream.send(message)
+
+    with pytest.raises(ConnectionResetError):
+        await stream.serve(handler())
+    assert sys.getrefcount(message) == references
+
+
 def test_a_node_whose_disk_stalls_is_not_healthy(monkeypatch):
     with ThreadedCluster(2, etcd_listen=("127.0.0.1:0",)) as cluster:
         stalled, other = cluster.etcd_address("n1"), cluster.etcd_address("n2")

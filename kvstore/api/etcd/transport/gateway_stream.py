@@ -110,6 +110,7 @@ class JsonStream:
             self._charge()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+            self._queue.clear()  # a handler in a reference cycle keeps this stream until the next garbage collection
 
     async def _write(self, data: bytes | Composed, size: int, slices: Slices) -> None:
         await self._response.prepare(self._request)
