@@ -1,19 +1,22 @@
-"""Makes glibc's allocator give back the memory that a node has freed. With another C library it does nothing.
+"""Gives back the memory that no pool counts any more, when a node nears its budget.
 
 By default glibc keeps freed memory apart for each thread, and returns only the end of each heap. With large values,
-that can amount to as much as the node uses.
+that can amount to as much as the node uses. And a failed request can leave its data in a reference cycle, which would
+wait for the next scheduled collection (collector.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 from collections.abc import Callable
 
 _M_ARENA_MAX = -8  # from malloc.h
 CHECK_SECONDS = 0.2
 PRESSURE_PART = 0.8  # of the budget; below it, keeping freed memory saves page faults
-PAUSE_FACTOR = 20  # times the duration of a release, which blocks other allocations
+GROWTH_PART = 1 / 16  # of the budget; garbage is collected again only after this much growth
+PAUSE_FACTOR = 20  # times the duration of a release, which blocks the event loop
 
 
 def _glibc() -> ctypes.CDLL | None:
@@ -30,8 +33,14 @@ def share_one_heap() -> None:
 async def release_under_pressure(used_bytes: Callable[[], int | None], budget: int) -> None:
     """Runs until it is cancelled."""
     library, now = _glibc(), asyncio.get_running_loop().time
-    while library is not None:
-        began = now()
-        if (used_bytes() or 0) > PRESSURE_PART * budget:
-            library.malloc_trim(ctypes.c_size_t(0))
+    least = budget  # since the last collection
+    while True:
+        began, used = now(), used_bytes() or 0
+        least = min(least, used)
+        if used > PRESSURE_PART * budget:
+            if used > least + GROWTH_PART * budget:
+                gc.collect()
+                least = used
+            if library is not None:
+                library.malloc_trim(ctypes.c_size_t(0))
         await asyncio.sleep(max(CHECK_SECONDS, PAUSE_FACTOR * (now() - began)))

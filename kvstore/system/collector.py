@@ -3,12 +3,12 @@
 A full collection blocks the event loop. By default it runs whenever the object count has grown by a quarter. Its cost
 comes from long-lived objects that have left the CPU caches (about fifty per shard), and even more from freeing garbage.
 So replicas and most connections avoid reference cycles, and a full collection runs every 20 seconds, which is still
-cheap for an idle node.
+cheap for an idle node. Near the memory budget, allocator.py runs further ones.
 
 Objects that exist at startup are frozen. Numerous objects are built so that the collector does not track them: log
 entries, messages, requests, session results, the memtable's index and finished operators.
 
-Invariant: full collections use at most FULL_PART of the time.
+Invariant: scheduled full collections use at most FULL_PART of the time.
 Invariant: there is one Collector per process, started by cli/server/serve. Embedded nodes keep Python's defaults.
 """
 

@@ -159,7 +159,7 @@ async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
     ("change", "said"),
     [
         (lambda status: [one.update(applied=one["applied"] + 5_000) for one in status["shards"]], "catching up: n2"),
-        (lambda status: status["memory"].update(budget_bytes=1), "beyond the memory budget: n1"),
+        (lambda status: status["memory"].update(budget_bytes=1, used_bytes=2), "beyond the memory budget: n1"),
     ],
     ids=["lag", "memory"],
 )

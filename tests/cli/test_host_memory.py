@@ -1,12 +1,15 @@
 """The memory budget comes from a setting, or else from the cgroup and the machine, and is divided among processes."""
 
+import asyncio
 import os
 import platform
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from jepsen.sim.loop import simulated
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import GIB, MIB
@@ -15,6 +18,7 @@ from kvstore.cli.server.host_memory import available_bytes, parse_size
 from kvstore.cli.server.host_plan import plan_host
 from kvstore.cli.server.settings import resolve
 from kvstore.client import Put
+from kvstore.system import allocator
 from kvstore.testing.process_cluster import ProcessCluster
 
 
@@ -125,3 +129,15 @@ print(before - anonymous_bytes())
 def test_freed_memory_is_returned_only_near_the_budget(budget_factor, releases):
     released = int(subprocess.check_output([sys.executable, "-c", FREES_BETWEEN_LIVE_BLOCKS, str(budget_factor)]))
     assert (released > 50_000_000) == releases
+
+
+@simulated
+async def test_garbage_is_collected_when_memory_grows_near_the_budget(monkeypatch):
+    used, collected = [0], []
+    monkeypatch.setattr(allocator, "_glibc", lambda: None)
+    monkeypatch.setattr(allocator, "gc", SimpleNamespace(collect=lambda: collected.append(used[0])))
+    task = asyncio.create_task(allocator.release_under_pressure(lambda: used[0], 1_000))
+    for used[0] in (100, 700, 810, 850, 880, 880, 500, 820):
+        await asyncio.sleep(1)
+    task.cancel()
+    assert collected == [810, 880, 820]
