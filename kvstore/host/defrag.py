@@ -177,6 +177,7 @@ class Defragmenter:
         environment = self._host.environment
         began = environment.clock.perf()
         with self._turn():
+            await self._catch_up()
             await self._flush()
             self._trim_logs()
             released = await self._rewrite(self._stores, only_if_wasteful=False)
@@ -188,11 +189,22 @@ class Defragmenter:
         }
 
     async def _flush(self) -> None:
-        """Deleted keys free their pages only when flushed. A busy node may always be flushing, hence the deadline."""
+        """Deleted keys free their pages only when flushed."""
         environment = self._host.environment
         environment.flush_wanted = True
+        await self._until(lambda: not (environment.flush_wanted or self._host.flusher.in_flight))
+
+    async def _catch_up(self) -> None:
+        """A follower may not have applied the delete or compaction that its caller has just seen succeed."""
+        running = [one for one in self._host.core.replicas.values() if one.state is not None and not one.failed]
+        logged = {one: one.raw.last_index for one in running if one.raw.leader_id}
+        await self._until(lambda: all(one.raw.applied >= index for one, index in logged.items()))
+
+    async def _until(self, is_done: Callable[[], bool]) -> None:
+        """A busy node may always be flushing, and a shard may lose its majority, hence the deadline."""
+        environment = self._host.environment
         deadline = environment.clock.perf() + FLUSH_SECONDS_MAX
-        while environment.flush_wanted or self._host.flusher.in_flight:
+        while not is_done():
             if environment.clock.perf() > deadline:
                 return
             await asyncio.sleep(environment.config.tick_ms / 1_000)

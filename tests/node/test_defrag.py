@@ -15,6 +15,7 @@ import pytest
 from kvstore.base.errors import DiskFull, NotFound, NotLeader
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.host.defrag import Defragmenter
+from kvstore.replica.apply import Applier
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.storage.state.chunks import decode_chunk
@@ -22,6 +23,7 @@ from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl, all_know
+from tests.node.test_replacement import replicated
 
 
 def lmdb_bytes(data: Path) -> int:
@@ -68,6 +70,24 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
         await cluster.until(partial(full_is, False))
         await client.put("small", "x")
         assert (lmdb_bytes(node.config.data) < min(before, capacity)) is copy_fits
+
+
+async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
+        await replicated(cluster)
+        await cluster.nodes["n1"].admin.tenants.update("default", {"history_seconds": 0})
+        await fill(cluster)
+        node = next(one for one in cluster.nodes.values() if not one.host.core.replicas[2].is_leader)
+        replica, apply_committed = node.host.core.replicas[2], Applier.apply_committed
+        with monkeypatch.context() as patch:
+            patch.setattr(Applier, "apply_committed", lambda self, one: one is replica or apply_committed(self, one))
+            assert await client.delete_range(prefix="blob/") == 40
+            await until(lambda: any(b"blob/" in entry.data for entry in replica.committed))
+            defragmenting = asyncio.ensure_future(node.admin.defragment(node.config.name))
+            await asyncio.sleep(0.5)
+        await client.put("wakes", "the replica")
+        await defragmenting
+        assert node.host.environment.state_store.sizes()["file_bytes"] < MIB
 
 
 class Disks:
