@@ -128,9 +128,9 @@ async def test_a_short_read_passes_long_ones_that_hold_every_slot():
 
     holders = asyncio.gather(*[hold() for _ in range(ranges.RESPONSES_MAX)])
     await asyncio.sleep(0)
-    long, short = [read(b"000") for _ in range(100)], read(b"098")
+    long, short = [read(b"000") for _ in range(100)], read(b"085")
     await asyncio.sleep(5)
-    assert (short.result().total, any(one.done() for one in long)) == (2, False)
+    assert (short.result().total, any(one.done() for one in long)) == (15, False)
     may_end.set()
     assert {one.total for one in await asyncio.gather(*long)} == {100}
     await holders

@@ -4,12 +4,13 @@ Invariant: every part is read at the revision of the first. Each further part wa
 Invariant: a cached count is used only for a successful read of the same range at the same revision.
 Invariant: a response grows beyond LARGE_BYTES by more than one part only while it holds one of the node's large slots.
 Invariant: a response is charged to the node's pool while it is built. After that, its connection is.
-Invariant: a Range that takes one part does not wait for those that take many.
+Invariant: a Range that takes a few parts does not wait for those that take many.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -31,7 +32,8 @@ LARGE_BYTES = 2 * MIB
 LARGE_RESPONSES_MAX = 4  # under construction on a node, or fewer if its memory is small; a keyspace gets half
 NODE_RESPONSES_MAX = 4_096
 RESPONSES_MAX = 64  # under construction for one keyspace and consistency level, and as many streams
-FIRST_PARTS_MAX = 16  # likewise, of the reads that find those slots taken
+SHORT_READS_MAX = 16  # likewise, of the reads that find those slots taken
+SHORT_READ_PARTS = 4
 WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
 RETRY_SECONDS = 0.05  # after a further part was refused, as by a rate limit
 RESTARTS_MAX = 3
@@ -87,7 +89,7 @@ class Budget:
 
     def __init__(self, call: Call, holds: ExitStack, memory: Memory, large: Pool) -> None:
         self.used = 0
-        self.is_one_part = False
+        self.parts_left = math.inf
         self.slices: Slices = call.slices()
         self.bytes_max = memory.response_bytes_max
         self._call = call
@@ -119,17 +121,17 @@ class RangeReader:
         self._memory = memory = batcher.memory
         self._large = Pool(min(LARGE_RESPONSES_MAX, memory.responses.total // memory.response_bytes_max))
         self._slots = Pool(NODE_RESPONSES_MAX, keyspace_max=RESPONSES_MAX)
-        self._first_parts = Pool(NODE_RESPONSES_MAX // 4, keyspace_max=FIRST_PARTS_MAX)
+        self._short_reads = Pool(NODE_RESPONSES_MAX // 4, keyspace_max=SHORT_READS_MAX)
 
     async def within_budget(
         self, call: Call, read: Callable[[Budget], Awaitable[Listed]], *, serializable: bool
     ) -> Listed:
-        """While the slots are taken, try `read` first as if it were short. A long one wastes that part."""
+        """While the slots are taken, try `read` first as if it were short. A long one wastes those parts."""
         if not self._slots.allows((call.keyspace, serializable, False)):
             with suppress(_NeedsMoreParts), ExitStack() as holds:
-                holds.enter_context(await slot_of(self._first_parts, call, serializable))
+                holds.enter_context(await slot_of(self._short_reads, call, serializable))
                 budget = Budget(call, holds, self._memory, self._large)
-                budget.is_one_part = True
+                budget.parts_left = SHORT_READ_PARTS
                 return await read(budget)
         async with self.budget(call, serializable=serializable) as budget:
             return await read(budget)
@@ -205,8 +207,6 @@ class RangeReader:
         part = await first(
             self._batcher, call, replace(operation, counted=not known), slices, serializable=serializable
         )
-        if budget.is_one_part and part.cursor is not None:
-            raise _NeedsMoreParts
         current, revision = part.revision, operation.revision or part.revision
         progress = _Progress(replace(operation, revision=revision, counted=not known))
         while True:
@@ -214,6 +214,9 @@ class RangeReader:
             await budget.resize(used + kept.size)
             if part.cursor is None or (known and progress.is_full):
                 break
+            budget.parts_left -= 1
+            if budget.parts_left <= 0:
+                raise _NeedsMoreParts
             part = await further_part(
                 self._batcher, call, progress.rest(part.cursor), slices, serializable=serializable
             )
