@@ -16,9 +16,11 @@ from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.pool import Pool
 from kvstore.base.stalled_readers import StalledReaders
+from kvstore.base.tls_buffers import TlsBuffers
 
 BUDGET_BYTES_MIN = 256 * MIB
 BUDGET_BYTES_DEFAULT = 4 * GIB  # for an embedded node, and the most that `kvstore serve` chooses by itself
+SHORT_PART = 0.6  # of the budget; TLS connections end early, because closing them takes time
 BASE_BYTES = 112 * MIB  # the interpreter, the first connections and stored results, and the requests being executed
 BASE_CONNECTIONS_BYTES = 32 * MIB
 UNMETERED_BYTES = 64 * KIB  # a connection may buffer this much without a pool; the connection limit bounds it
@@ -48,6 +50,8 @@ class Memory:
         """Messages of etcd's JSON streams that wait to be encoded."""
         self.tls_buffers = Pool(6 * percent)
         """What idle HTTP/1.1 connections keep of large messages. Like stored results, it is not set aside."""
+        self.lasting_tls = TlsBuffers(6 * percent, self._is_short)
+        """Likewise for the other client connections."""
         self.open_watches = Pool(12 * MIB + 21 * percent)
         """What each watch takes while it is open, whether or not it has changes. It is not set aside either."""
         self.leases = Pool(8 * MIB + 20 * percent)
@@ -68,6 +72,9 @@ class Memory:
         self.unapplied_bytes_max = min(limits.UNAPPLIED_BYTES_MAX, percent // 4)  # per replica
         self.batch_bytes_max = 6 * MIB + 4 * percent
         """Log entries on their way to a follower, which holds them up to four times, and again those to be applied."""
+
+    def _is_short(self) -> bool:
+        return (self.anonymous_bytes() or 0) > SHORT_PART * self.budget
 
     def connections_max(self, *, tls: bool) -> int:
         """Client connections get their part of BASE_BYTES, and what the pools and caches leave."""

@@ -157,7 +157,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "HTTP/2 connections closed for a protocol error, a flood, a stalled reader or lack of buffer space."),
     ("etcd_snapshot_bytes", "kvstore_etcd_snapshot_bytes", "Bytes of etcd snapshots sent."),
     ("connections_cut", "kvstore_http_connections_cut",
-     "Connections that were too slow to send headers or read a response."),
+     "Connections that were too slow to send headers or read a response, or kept large TLS buffers."),
 )  # fmt: skip
 
 # (attribute of Metrics, name, help)

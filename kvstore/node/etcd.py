@@ -97,7 +97,7 @@ class NodeEtcd:
         self._keyspaces = parts.admin.keyspaces
         self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
         parts.admin.dispatcher.add(calls.etcd_urls.handled_by(self.urls.describe))
-        self.http2 = http2 = Http2Server(metrics, memory.responses, parts.slots)
+        self.http2 = http2 = Http2Server(metrics, memory.responses, parts.slots, memory.lasting_tls)
         batcher = Batcher(memory)
         self._exits.push_async_callback(batcher.close)
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)

@@ -30,13 +30,16 @@ def share_one_heap() -> None:
         library.mallopt(_M_ARENA_MAX, 1)
 
 
-async def release_under_pressure(used_bytes: Callable[[], int | None], budget: int) -> None:
-    """Runs until it is cancelled."""
+async def release_under_pressure(
+    used_bytes: Callable[[], int | None], budget: int, shed: Callable[[], None] = lambda: None
+) -> None:
+    """Runs until it is cancelled. `shed` is called at every check, to free what the node can do without."""
     library, now = _glibc(), asyncio.get_running_loop().time
     least = budget  # since the last collection
     while True:
         began, used = now(), used_bytes() or 0
         least = min(least, used)
+        shed()
         if used > PRESSURE_PART * budget:
             if used > least + GROWTH_PART * budget:
                 gc.collect()

@@ -18,6 +18,7 @@ from kvstore.api.etcd.transport import http2
 from kvstore.api.etcd.transport.grpc_server import GrpcServer
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.long_work import LongWork
+from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
 from kvstore.testing.polling import until
@@ -41,7 +42,7 @@ class Server:
         self.metrics = Metrics(node="n", process=False)
         self.pool = Pool(GIB)
         slots = SimpleNamespace(release=self.clients.remove, claim_share=lambda *_: True)
-        self.http2 = http2.Http2Server(self.metrics, self.pool, slots)
+        self.http2 = http2.Http2Server(self.metrics, self.pool, slots, Memory().lasting_tls)
         unary = {"/echo": self.echo, "/wait": self.wait, "/large": self.large, "/fail": self.fail}
         streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}

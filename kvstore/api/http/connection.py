@@ -24,6 +24,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, cast
 
 from aiohttp import web
@@ -41,6 +42,7 @@ from kvstore.base.limits import KIB
 from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BULK, SMALL, Hold
+from kvstore.base.tls_buffers import KeptBuffers, kept_bytes
 
 if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
@@ -178,6 +180,11 @@ def claim_share(request: web.BaseRequest, keyspace: str) -> bool:
     return False
 
 
+def keep_buffers(request: web.BaseRequest, close: Callable[[], None]) -> KeptBuffers | None:
+    """For a stream, which reports its large reads and writes to the result. None without TLS."""
+    return None if (connection := _connection_of(request)) is None else connection.keep_buffers(close)
+
+
 def disconnect(request: web.BaseRequest, reason: str) -> None:
     if (connection := _connection_of(request)) is not None:
         connection.disconnect(reason)
@@ -202,6 +209,8 @@ async def push(request: web.BaseRequest, response: web.StreamResponse, keyspace:
     if (connection := _connection_of(request)) is None:
         return await response.write(data)
     connection.charge_push(keyspace, 2 * len(data) + held)  # the transport may copy it
+    if connection.kept is not None:
+        connection.kept.on_write(len(data))
     try:
         return await response.write(data)
     finally:
@@ -229,6 +238,7 @@ class Connection(asyncio.Protocol):
         self._tls_buffers = Hold(state.memory.tls_buffers, "")
         self._read_max = self._written_max = 0  # the most at once
         self._encrypted = False
+        self.kept: KeptBuffers | None = None  # once a TLS connection carries an endless response or a stream
         self._slot = slot
         self._loop = asyncio.get_running_loop()
         self._handler = BoundedHandler(
@@ -289,6 +299,8 @@ class Connection(asyncio.Protocol):
         self._waiting.release()
         self._heads.release()
         self._tls_buffers.release()
+        if self.kept is not None:
+            self.kept.release()
         self.unsent.release()
         self.state.memory.stalled.discard(self.unsent)
         self.state.slots.release(self.slot)
@@ -460,7 +472,7 @@ class Connection(asyncio.Protocol):
         if not self._encrypted:
             return True
         self._written_max = max(self._written_max, response_bytes)
-        size, held = 3 * self._read_max + 3 * self._written_max // 2, self._tls_buffers
+        size, held = kept_bytes(self._read_max, self._written_max), self._tls_buffers
         if size > max(held.amount, UNMETERED_BYTES):
             if held.pool.used + size - held.amount > held.pool.total:
                 return False
@@ -492,11 +504,17 @@ class Connection(asyncio.Protocol):
         if not self._pushes:
             self._pushes = True
             self.transport.set_write_buffer_limits(PUSH_BUFFER_BYTES)
+            self.keep_buffers(partial(self.disconnect, "this node needs the memory of its TLS buffers"))
         self.unsent.move(keyspace)
         self.unsent.resize(self.unsent.amount + size)
         self.state.memory.stalled.make_room(self.unsent)
         if self._stall_timer is not None:
             self.state.memory.stalled.add(self.unsent, self.disconnect)
+
+    def keep_buffers(self, close: Callable[[], None]) -> KeptBuffers | None:
+        if self._encrypted:
+            self.kept = KeptBuffers(self.state.memory.lasting_tls, close)
+        return self.kept
 
     def release_sent(self) -> None:
         if self._stall_timer is None:

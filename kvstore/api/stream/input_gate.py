@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.pool import Hold, Pool
+from kvstore.base.tls_buffers import KeptBuffers
 
 OVERDRAFTS_MAX = 4  # per node
 PING_BYTES_MAX = 256  # pings add up on an idle stream, which would never give its turn back
@@ -21,7 +22,12 @@ RECHECK_SECONDS = 0.5  # the stream that has the turn may be slow
 
 class InputGate(asyncio.Protocol):
     def __init__(
-        self, transport: asyncio.Transport, pool: Pool, overdrafts: Pool, keyspace: Callable[[], int | str]
+        self,
+        transport: asyncio.Transport,
+        pool: Pool,
+        overdrafts: Pool,
+        keyspace: Callable[[], int | str],
+        kept: KeptBuffers | None = None,
     ) -> None:
         protocol = transport.get_protocol()
         assert isinstance(protocol, asyncio.Protocol)
@@ -29,6 +35,7 @@ class InputGate(asyncio.Protocol):
         self._protocol = protocol
         self._overdrafts = overdrafts
         self._keyspace = keyspace
+        self._kept = kept
         self._received = 0  # since the last message was delivered
         self._charged = Hold(pool, 0)
         self._overdraft: Hold | None = None
@@ -37,6 +44,8 @@ class InputGate(asyncio.Protocol):
         transport.set_protocol(self)
 
     def data_received(self, data: bytes) -> None:
+        if self._kept is not None:
+            self._kept.on_read(len(data))
         if (self._received > UNMETERED_BYTES and len(data) > PING_BYTES_MAX) or self.waiting is not None:
             charged = self._charged
             charged.move(self._keyspace())

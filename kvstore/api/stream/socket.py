@@ -18,7 +18,7 @@ from functools import partial
 
 from aiohttp import web
 
-from kvstore.api.http.connection import claim_share, disconnect
+from kvstore.api.http.connection import claim_share, disconnect, keep_buffers
 from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
@@ -31,6 +31,7 @@ from kvstore.base.limits import Limits
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
+from kvstore.base.tls_buffers import KeptBuffers
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
@@ -95,7 +96,8 @@ class StreamEndpoint:
         connection.session = session = self.session(connection.wake, caller_of(request))
         session.peer = caller_of(request).peer
         if not session.peer and (transport := request.transport) is not None and not transport.is_closing():
-            connection.gate = InputGate(transport, self._memory.requests, self._overdrafts, lambda: session.keyspace)
+            pool, connection.kept = self._memory.requests, keep_buffers(request, partial(self._recycle, session))
+            connection.gate = InputGate(transport, pool, self._overdrafts, lambda: session.keyspace, connection.kept)
         self._open[connection] = None
         try:
             with watch_access(request, connection.session.deny):
@@ -104,6 +106,10 @@ class StreamEndpoint:
             del self._open[connection]
             let_go(socket)
         return socket
+
+    def _recycle(self, session: StreamSession) -> None:
+        self._metrics.connections_cut += 1
+        session.drain()
 
     def session(self, wake: Callable[[], None], caller: Caller = ANONYMOUS) -> StreamSession:
         """Create a session for a new client, on any transport."""
@@ -142,6 +148,7 @@ class _Connection:
 
     session: StreamSession
     gate: InputGate | None = None  # a peer's stream has none, because it carries other clients' renewals
+    kept: KeptBuffers | None = None  # likewise
 
     def __init__(
         self,
@@ -285,6 +292,8 @@ class _Connection:
         channel, session = self._channel, self.session
         while channel.writable and (message := session.take()) is not None:
             channel.send(message)
+            if self.kept is not None and (transport := self._request.transport) and not transport.is_closing():
+                self.kept.on_write(max(len(message), transport.get_write_buffer_size()))
         if not channel.writable:
             session.on_stalled(partial(disconnect, self._request))
         if session.closing is not None:

@@ -209,7 +209,8 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
     log.info("serving", extra={"address": node.address})
     async with asyncio.TaskGroup() as tasks:
         attending = tasks.create_task(attend(node)) if supervised else None
-        releasing = tasks.create_task(allocator.release_under_pressure(anonymous_bytes, memory.budget))
+        release = allocator.release_under_pressure(anonymous_bytes, memory.budget, memory.lasting_tls.shed)
+        releasing = tasks.create_task(release)
         await _first_of(stop_requested, node.fatal)
         releasing.cancel()
         if attending is not None:

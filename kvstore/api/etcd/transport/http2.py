@@ -32,6 +32,7 @@ from kvstore.base.long_work import Slices
 from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BEGUN, SMALL, Hold, Pool
+from kvstore.base.tls_buffers import KeptBuffers, TlsBuffers
 from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
@@ -104,7 +105,8 @@ def _goaway(last_stream: int, code: int, reason: str) -> bytes:
 class Http2Server:
     """The HTTP/2 connections of a node."""
 
-    def __init__(self, metrics: Metrics, pool: Pool, slots: ConnectionSlots) -> None:
+    def __init__(self, metrics: Metrics, pool: Pool, slots: ConnectionSlots, tls: TlsBuffers) -> None:
+        self.tls = tls
         self.metrics = metrics
         self.slots = slots
         self.connections: dict[Http2Connection, None] = {}
@@ -146,7 +148,7 @@ class Http2Server:
         due, self._due = self._due, []
         for connection, data in [(one, one.begin_flush()) for one in due]:
             if data:
-                connection.transport.write(data)
+                connection.write(data)
         for connection in due:
             try:
                 connection.end_flush()
@@ -240,6 +242,7 @@ class Http2Connection(asyncio.Protocol):
         self._used = False  # since the last check
         self._idle_at = self.loop.time() + HEADER_SECONDS_MAX  # until the client's preface is complete
         self._greeted = False
+        self._kept: KeptBuffers | None = None  # with TLS
         self._last_stream = 0
         self._next_deadline = inf
         self._deadline_timer: asyncio.TimerHandle | None = None
@@ -248,6 +251,8 @@ class Http2Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self._server.connections[self] = None
         self._peer = transport.get_extra_info("peername")
+        if transport.get_extra_info("ssl_object") is not None:
+            self._kept = KeptBuffers(self._server.tls, self._recycle)
         self._check_timer = self.loop.call_later(CHECK_SECONDS, self._check)
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(_CONNECTION_WINDOW)
@@ -257,6 +262,8 @@ class Http2Connection(asyncio.Protocol):
         self._end()
         self._check_timer.cancel()
         del self._server.connections[self]
+        if self._kept is not None:
+            self._kept.release()
         self._server.slots.release(self.slot)
 
     # -- input
@@ -264,6 +271,8 @@ class Http2Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closed:
             return
+        if self._kept is not None:
+            self._kept.on_read(len(data))
         data, self._input = self._input + data, b""
         try:
             for start in range(0, len(data), _READ_BYTES):
@@ -501,10 +510,15 @@ class Http2Connection(asyncio.Protocol):
             self._fail(error)
             return b""
 
+    def write(self, data: bytes) -> None:
+        self.transport.write(data)
+        if self._kept is not None and not self.transport.is_closing():
+            self._kept.on_write(max(len(data), self.transport.get_write_buffer_size()))
+
     def _write(self, size: int) -> bool:
         """Write about this many bytes. Return whether more may be ready."""
         if data := self._output(size):
-            self.transport.write(data)
+            self.write(data)
             self._dispatch()
         return len(data) >= size and not self._closed
 
@@ -625,6 +639,10 @@ class Http2Connection(asyncio.Protocol):
             for exchange in self.exchanges.values():
                 exchange.on_shutdown()
             self._flush_soon()
+
+    def _recycle(self) -> None:
+        self._server.metrics.etcd_connections_dropped += 1
+        self.loop.call_soon(self.shut_down)  # not in the middle of a flush
 
     def is_busy(self) -> bool:
         return not self._closed or self._stalled is not None

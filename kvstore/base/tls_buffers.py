@@ -1,0 +1,76 @@
+"""Ends the TLS connections that keep large buffers, when a node's memory gets short.
+
+A TLS connection's buffers grow to fit its largest read and write, and only closing it frees them. An HTTP/1.1
+connection can close after any response (api/http/connection.py). Streams, watches and HTTP/2 connections are meant to
+last, so they end only when memory is short. Their clients reconnect and resume, as after a restart of the node.
+
+Invariant: while memory is short, such connections keep at most `bytes_max`, apart from the one that was busy last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.base.limits import KIB
+
+SMALL_MESSAGE_BYTES = 16 * KIB  # the connection limit allows for the buffers of these
+
+
+def kept_bytes(read_max: int, written_max: int) -> int:
+    """Measured with uvloop."""
+    return 3 * read_max + 3 * written_max // 2
+
+
+class TlsBuffers:
+    def __init__(self, bytes_max: int, is_memory_short: Callable[[], bool]) -> None:
+        self.used = 0
+        self._bytes_max = bytes_max
+        self._is_memory_short = is_memory_short
+        self._sizes: dict[KeptBuffers, int] = {}  # the one whose last large message is oldest comes first
+
+    def note(self, kept: KeptBuffers, size: int) -> None:
+        before = self._sizes.pop(kept, 0)
+        self._sizes[kept] = size
+        self.used += size - before
+        if size > before:
+            self.shed()
+
+    def forget(self, kept: KeptBuffers) -> None:
+        self.used -= self._sizes.pop(kept, 0)
+
+    def shed(self) -> None:
+        if self.used > self._bytes_max and self._is_memory_short():
+            while self.used > self._bytes_max and len(self._sizes) > 1:
+                next(iter(self._sizes)).end()
+
+
+class KeptBuffers:
+    """Those of one connection. `close` begins to close it. Call `release` once it has closed."""
+
+    __slots__ = ("_all", "_close", "_read_max", "_written_max")
+
+    def __init__(self, buffers: TlsBuffers, close: Callable[[], None]) -> None:
+        self._all = buffers
+        self._close: Callable[[], None] | None = close
+        self._read_max = self._written_max = 0
+
+    def on_read(self, size: int) -> None:
+        if size > SMALL_MESSAGE_BYTES and self._close is not None:
+            self._read_max = max(self._read_max, size)
+            self._all.note(self, kept_bytes(self._read_max, self._written_max))
+
+    def on_write(self, size: int) -> None:
+        """`size` includes the earlier output that still waits."""
+        if size > SMALL_MESSAGE_BYTES and self._close is not None:
+            self._written_max = max(self._written_max, size)
+            self._all.note(self, kept_bytes(self._read_max, self._written_max))
+
+    def end(self) -> None:
+        close = self._close
+        self.release()
+        if close is not None:
+            close()
+
+    def release(self) -> None:
+        self._close = None  # which refers to the connection, and would form a cycle
+        self._all.forget(self)
