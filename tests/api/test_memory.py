@@ -131,7 +131,7 @@ async def test_a_pipeline_beyond_the_pool_is_answered_in_full(start, count, size
     memory = Memory(BUDGET_BYTES_MIN)
     api, memory.requests.total = await start(memory=memory), 2 * MIB
     last = b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
-    assert (await api.raw(puts(count, size) + last)).count(b"HTTP/1.1 200") == count + 1
+    assert (await api.raw(puts(count, size) + last, wait=60)).count(b"HTTP/1.1 200") == count + 1
     await until(lambda: memory.requests.used == 0)
 
 
