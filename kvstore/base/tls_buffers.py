@@ -9,6 +9,7 @@ Invariant: while memory is short, such connections keep at most `bytes_max`, apa
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from kvstore.base.limits import KIB
@@ -45,7 +46,7 @@ class TlsBuffers:
 
 
 class KeptBuffers:
-    """Those of one connection. `close` begins to close it. Call `release` once it has closed."""
+    """Those of one connection. `close` begins to close it, if it is still open. Call `release` once it has closed."""
 
     __slots__ = ("_all", "_close", "_read_max", "_written_max")
 
@@ -69,7 +70,7 @@ class KeptBuffers:
         close = self._close
         self.release()
         if close is not None:
-            close()
+            asyncio.get_running_loop().call_soon(close)  # not in the middle of another connection's work
 
     def release(self) -> None:
         self._close = None  # which refers to the connection, and would form a cycle

@@ -22,7 +22,7 @@ def make_short(memory):
     memory.lasting_tls._bytes_max = 0
 
 
-def test_the_connections_whose_last_large_message_is_oldest_end_first():
+async def test_the_connections_whose_last_large_message_is_oldest_end_first():
     is_short, closed = [False], []
     buffers = TlsBuffers(3 * MIB, lambda: is_short[0])
     kept = [KeptBuffers(buffers, lambda number=number: closed.append(number)) for number in range(5)]
@@ -33,8 +33,10 @@ def test_the_connections_whose_last_large_message_is_oldest_end_first():
     is_short[0] = True
     buffers.shed()
     kept[1].on_write(MIB)  # it is still closing
+    await asyncio.sleep(0)
     assert (closed, buffers.used) == ([1, 2], 3 * MIB)
     kept[3].on_write(8 * MIB)
+    await asyncio.sleep(0)
     assert closed == [1, 2, 0]
     for one in kept:
         one.release()
@@ -64,10 +66,11 @@ async def test_a_rest_watch_ends(pki):
         memory = cluster.nodes["n1"].host.environment.memory
         async with http.get(f"https://{cluster.address('n1')}/v1/watch/default", ssl=pki.context()) as response:
             await kv.put("k", VALUE)
-            await response.content.readexactly(len(VALUE))
+            received = b""
+            while len(received) < len(VALUE) or not received.endswith(b"\n"):
+                received += await response.content.readany()
             make_short(memory)
-            await kv.put("other", bytes(2 * len(VALUE)))
-            await kv.get("other")
+            await kv.get("k")  # its buffers grow, and the watch's last large message is older
             with pytest.raises(aiohttp.ClientError):
                 await asyncio.wait_for(response.read(), 30)
 

@@ -24,7 +24,6 @@ import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Protocol, cast
 
 from aiohttp import web
@@ -504,7 +503,7 @@ class Connection(asyncio.Protocol):
         if not self._pushes:
             self._pushes = True
             self.transport.set_write_buffer_limits(PUSH_BUFFER_BYTES)
-            self.keep_buffers(partial(self.disconnect, "this node needs the memory of its TLS buffers"))
+            self.keep_buffers(self._recycle)
         self.unsent.move(keyspace)
         self.unsent.resize(self.unsent.amount + size)
         self.state.memory.stalled.make_room(self.unsent)
@@ -512,9 +511,21 @@ class Connection(asyncio.Protocol):
             self.state.memory.stalled.add(self.unsent, self.disconnect)
 
     def keep_buffers(self, close: Callable[[], None]) -> KeptBuffers | None:
+        if self.kept is not None:
+            self.kept.release()
         if self._encrypted:
             self.kept = KeptBuffers(self.state.memory.lasting_tls, close)
         return self.kept
+
+    def _recycle(self) -> None:
+        """Only an endless response is interrupted."""
+        if self.transport.is_closing():
+            return
+        if self._closes_on_eof:
+            self.disconnect("this node needs the memory of its TLS buffers")
+        else:
+            self.state.metrics.connections_cut += 1
+            self.drain()
 
     def release_sent(self) -> None:
         if self._stall_timer is None:

@@ -642,7 +642,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _recycle(self) -> None:
         self._server.metrics.etcd_connections_dropped += 1
-        self.loop.call_soon(self.shut_down)  # not in the middle of a flush
+        self.shut_down()
 
     def is_busy(self) -> bool:
         return not self._closed or self._stalled is not None
