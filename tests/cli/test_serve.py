@@ -158,6 +158,7 @@ def test_log_lines_in_json(tmp_path: Path) -> None:
 FAKE_NODE = """
 import asyncio, os, signal, sys
 from types import SimpleNamespace
+from kvstore.base.memory import Memory
 import kvstore.node
 
 class FakeNode:
@@ -168,7 +169,7 @@ class FakeNode:
         self.fatal = asyncio.get_running_loop().create_future()
         self.on_fatal = self.fatal.set_result
         self.metrics = kvstore.node.node.Metrics(node="n1")
-        self.host = SimpleNamespace(environment=SimpleNamespace(memory=SimpleNamespace(budget=1 << 32)))
+        self.host = SimpleNamespace(environment=SimpleNamespace(memory=Memory()))
     async def start(self):
         if sys.argv[1] == "fatal":
             asyncio.get_running_loop().call_later(0.01, self.fatal.set_result, OSError("fsync failed"))
