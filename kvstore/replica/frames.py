@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from kvstore.base.config import Phase
 from kvstore.base.errors import Code
 from kvstore.base.limits import FRAME_COST_MAX, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
+from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import ShardDescriptor, clamped
 from kvstore.base.versions import Feature
 from kvstore.operations import Get, Mutation, Put, ReadOperation, traits
@@ -59,40 +60,34 @@ def check_features(
     return None if feature is None else refusal(frame_id, Code.UNAVAILABLE, version.refusal(feature))
 
 
-class Weigher:
-    """Finds the cost of a shard's frames by counting the keys of their ranges."""
+def long_probe_ration() -> TokenBucket:
+    """A shard's, in milliseconds. While it is in debt, `weigh` probes only SHORT_PROBE_KEYS of a range."""
+    return TokenBucket(rate=1, burst=LONG_PROBES_AT_ONCE, period=LONG_PROBE_MS)
 
-    __slots__ = ("_paid_ms",)
 
-    def __init__(self) -> None:
-        self._paid_ms = 0  # when the long probes so far have been paid for
+def weigh(operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor, ration: TokenBucket) -> int:
+    """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be.
 
-    def is_rationed(self, now_ms: int) -> bool:
-        return self._paid_ms > now_ms + LONG_PROBES_AT_ONCE * LONG_PROBE_MS
+    The caller refills `ration`. Raises DamagedRecord.
+    """
+    left, longest = PROBED_KEYS_MAX, SHORT_PROBE_KEYS if ration.level < 0 else PROBED_KEYS_MAX
 
-    def weigh(self, operations: Sequence[Mutation], store: StateStore, shard: ShardDescriptor, now_ms: int) -> int:
-        """The cost without the term for bytes. A range that cannot be counted is taken to be as large as it may be.
-
-        Raises DamagedRecord.
-        """
-        left, longest = PROBED_KEYS_MAX, SHORT_PROBE_KEYS if self.is_rationed(now_ms) else PROBED_KEYS_MAX
-
-        def keys_in(start: bytes, end: bytes, limit: int) -> int:
-            nonlocal left
-            low, high = clamped(shard, start, end)
-            if low >= high:
-                return 0
-            if left <= 0:
-                return limit
-            found, last = store.live_keys(low, high, limit=(probed := min(limit, left, longest)))
-            left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
-            if last is None:
-                return min(limit, len(found))
-            if probed > SHORT_PROBE_KEYS:
-                self._paid_ms = max(self._paid_ms, now_ms) + LONG_PROBE_MS
+    def keys_in(start: bytes, end: bytes, limit: int) -> int:
+        nonlocal left
+        low, high = clamped(shard, start, end)
+        if low >= high:
+            return 0
+        if left <= 0:
             return limit
+        found, last = store.live_keys(low, high, limit=(probed := min(limit, left, longest)))
+        left -= max(PROBE_KEYS_MIN, len(found) if last is None else probed)
+        if last is None:
+            return min(limit, len(found))
+        if probed > SHORT_PROBE_KEYS:
+            ration.level -= 1
+        return limit
 
-        return min(traits.cost(operations, 0, keys_in), WINDOW_FIRST)
+    return min(traits.cost(operations, 0, keys_in), WINDOW_FIRST)
 
 
 def command_of(frame: Mutate, environment: Environment) -> Write:

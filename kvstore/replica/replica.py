@@ -38,7 +38,7 @@ from kvstore.replica.backlog import HEAVY_COST, lane_of
 from kvstore.replica.bulk_reads import BulkReads
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
-from kvstore.replica.frames import Weigher, check_features, command_of
+from kvstore.replica.frames import check_features, command_of, long_probe_ration, weigh
 from kvstore.replica.healing import Healing
 from kvstore.replica.large_results import NO_ROOM, LargeResults
 from kvstore.replica.lease_clock import LeaseClock
@@ -75,10 +75,10 @@ class Replica:
 
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
-        "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_route_touched", "_routed",
-        "_weigher", "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed",
-        "group", "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits",
-        "log", "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
+        "_routed", "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
+        "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log",
+        "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
         "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
@@ -105,7 +105,7 @@ class Replica:
         self.maintainer = Maintainer(self.proposals, environment)
         self.lock_waits = LockWaits(self.proposals, environment)
         self.large_results = LargeResults(environment)
-        self._weigher = Weigher()
+        self._probes = long_probe_ration()
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         context_prefix = f"{replica_id}.{environment.boot}.".encode()
@@ -313,8 +313,8 @@ class Replica:
         if traits.PLAIN.issuperset(map(type, operations)):
             work, kind, is_estimate = count, _PLAIN, False
         else:
-            is_estimate = self._weigher.is_rationed(now_ms)
-            work = self._weigher.weigh(operations, environment.state_store, state.descriptor, now_ms)
+            is_estimate = self._probes.refill(now_ms) < 0
+            work = weigh(operations, environment.state_store, state.descriptor, self._probes)
             kind = traits.least_urgent(operations)
         cost = work + size // COST_BYTES
         lane = lane_of(kind, cost, size)
