@@ -118,7 +118,7 @@ class Tables:
         items: Pairs = []
         bytes_left = bytes_max
         looked = step = skipped = 0
-        edge = b""  # where the windows without a live key began
+        before = start, end  # what remained of the range when the windows without a live key began
         while True:
             if self.empty.bounds:
                 start, end = self.empty.trim(start, end)
@@ -130,11 +130,11 @@ class Tables:
             if pairs:
                 skipped = 0
             else:
-                edge = edge if skipped else end if reverse else start
+                if not skipped:
+                    before = start, end
                 skipped += 0 if bound is None else count
                 if skipped >= REMEMBERED_KEYS_MIN:
-                    after = end if bound is None else bound + b"\0"
-                    self.empty.add(*((bound or start, edge) if reverse else (edge, after)))
+                    self.empty.add(*_examined(*before, bound, reverse))
             taken = pairs[:room]
             bytes_left -= sum([len(key) + len(record.value) for key, record in taken])
             items += taken
@@ -195,6 +195,13 @@ class Tables:
         if not bounds:
             return dirty, None
         return dirty, max(bounds) if reverse else min(bounds)
+
+
+def _examined(start: bytes, end: bytes, bound: bytes | None, reverse: bool) -> tuple[bytes, bytes]:
+    """The part of the range that a scan has passed once it has reached `bound`."""
+    if bound is None:
+        return start, end
+    return (bound, end) if reverse else (start, bound + b"\0")
 
 
 def _cut(items: Pairs, bytes_max: int) -> Pairs:
