@@ -1,6 +1,7 @@
 """The stored forms of a payload.
 
-A payload's body is MessagePack. Notes add what that format drops: the zones of datetimes, and the names of classes.
+A payload's body is MessagePack. Notes add what that format drops: the zones of datetimes, the names of classes,
+and private attributes.
 A sealed payload is the output of the user's codec. Both forms begin with a byte that MessagePack never uses.
 
 Invariant: notes are stored beside the body (see `records` and `as_input`), so that 0.3.0 reads the body as it did.
@@ -28,6 +29,12 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     unset: tuple[str, ...] = ()  # fields of a pydantic model
     offset: float | None = None  # of a datetime, in seconds
     zone: str = ""
+    # Since 0.5.0, for instances of classes with fields:
+    whole: bool = False  # the stored form is the finished instance, so a reader runs none of its validators
+    loose: tuple[str, ...] = ()  # fields whose values differ from their hints
+    attributes: bytes = b""  # a payload: what it holds beside its fields
+    remade: tuple[str, ...] = ()  # fields and attributes that only its class can make
+    root: Note | None = None  # of the value inside a root model
 
 
 class _Notes(msgspec.Struct, array_like=True):
@@ -78,9 +85,9 @@ def from_input(stored: bytes) -> bytes:
     return stored
 
 
-def has_zones(payload: bytes) -> bool:
+def notes_of(payload: bytes) -> list[Note]:
     notes = split(payload)[1]
-    return bool(notes) and any(note.offset is not None for note in msgpack.decode(notes, type=_Notes).distinct)
+    return msgpack.decode(notes, type=_Notes).distinct if notes else []
 
 
 def load(

@@ -13,6 +13,7 @@ import msgspec
 
 from kvstore.runs.limits import CONCURRENCY_LIMIT_MAX, DELAY_SECONDS_MAX, RATE_LIMIT_STARTS_MAX
 from kvstore.runs.records import Limit
+from kvstore.workflows.values import hints
 
 RateLimit = tuple[int, float | timedelta]
 LimitKey = Callable[..., object]
@@ -31,7 +32,7 @@ class Flow:
         kinds = [kind for kind, value in (("concurrency", concurrency), ("rate", rate_limit)) if value]
         self.description = " or ".join(kinds) + " limit"
         self.key = key
-        self._signature = inspect.signature(function)
+        self._signature = hints.signature(function)
         self._names = None if key is None else _selection(key, self._signature)
 
     def gate(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -75,7 +76,7 @@ def _selection(key: LimitKey, signature: inspect.Signature) -> list[str] | None:
     if not callable(key) or inspect.iscoroutinefunction(key):
         raise TypeError(f"limit_key must be a plain function of the workflow's arguments, not {key!r:.60}")
     try:
-        accepted = inspect.signature(key)
+        accepted = hints.signature(key)
     except ValueError:  # some built-in functions have none
         return None
     parameters = signature.parameters.values()

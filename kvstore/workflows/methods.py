@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Literal
 
+from kvstore.workflows.values import hints
+
 Receiver = Literal["self", "cls"]
 
 
@@ -18,5 +20,5 @@ def unwrap(function: Any) -> tuple[Callable[..., Any], Receiver | None]:
         return function.__func__, "cls" if isinstance(function, classmethod) else None
     if not inspect.isfunction(function) or function.__qualname__.split(".")[-2:-1] in ([], ["<locals>"]):
         return function, None
-    first = next(iter(inspect.signature(function).parameters), None)
+    first = next(iter(hints.signature(function).parameters), None)
     return function, "self" if first == "self" else "cls" if first == "cls" else None

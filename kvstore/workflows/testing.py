@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.workflows.context import CURRENT, Progress, RunContext
 from kvstore.workflows.engine.step_clients import PLAIN
-from kvstore.workflows.values import payload
+from kvstore.workflows.values import hints, payload
 from kvstore.workflows.values.hints import Converter
 
 
@@ -97,5 +97,5 @@ def with_context(function: Callable[..., Any], name: str) -> Callable[..., Any]:
         return finish(result) if inspect.iscoroutine(result) and not CURRENT.get() else result
 
     wrapper: Any = functools.wraps(function)(asynchronous if inspect.iscoroutinefunction(function) else plain)
-    wrapper.__signature__ = inspect.signature(function, follow_wrapped=False)
+    wrapper.__signature__ = hints.signature(function, follow_wrapped=False)
     return wrapper  # type: ignore[no-any-return]

@@ -26,9 +26,9 @@ from uuid import UUID
 
 import msgspec
 
+from kvstore.workflows.values.hints import SCALARS
 from kvstore.workflows.values.unstored import Unstored
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _CONSTANTS = (
     *(type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType, logging.Logger, enum.Enum),
     *(datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo, Decimal, UUID, PurePath),
@@ -43,7 +43,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 def copy_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], rules: int) -> Arguments:
     values = (*args, *kwargs.values())
-    if all(type(value) in _SCALARS for value in values):
+    if all(type(value) in SCALARS for value in values):
         return args, kwargs
     if any(map(inspect.iscoroutine, values)):
         raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
@@ -98,7 +98,7 @@ class _Copier:
         stack = list(values)
         while stack:
             kind = type(value := stack.pop())
-            if kind in _SCALARS or id(value) in self._found or id(value) in self._memo:
+            if kind in SCALARS or id(value) in self._found or id(value) in self._memo:
                 continue
             if kind is Unstored:
                 value.refuse()
@@ -134,7 +134,7 @@ class _Copier:
         stack, seen, constants = [value], set[int](), {}
         while stack:
             kind = type(part := stack.pop())
-            if kind in _SCALARS or id(part) in seen or id(part) in self._plain:
+            if kind in SCALARS or id(part) in seen or id(part) in self._plain:
                 continue
             seen.add(id(part))
             if _is_constant(kind):

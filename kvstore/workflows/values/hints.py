@@ -11,12 +11,21 @@ import types
 import typing
 from abc import ABCMeta
 from collections import abc
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Annotated, Any, NamedTuple, Protocol, TypeVar, Union, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
 _NEVER_STORED = (abc.Callable, abc.Iterator, abc.Generator, abc.AsyncIterator, abc.AsyncGenerator, type)
-_DECODED = (type(None), bool, int, float, str, bytes, list, dict)
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+STANDARD: dict[str, Any] = {  # the classes that a note may name without a hint
+    kind.__name__: kind for kind in (tuple, set, frozenset, bytearray, datetime, date, time, timedelta, Decimal, UUID)
+}
+HOOKS = ("__post_init__", "__attrs_post_init__")
+_DECODED = (*SCALARS, list, dict)
 
 
 class Converter(Protocol):
@@ -37,11 +46,30 @@ class Shape(NamedTuple):
     records: tuple[type, ...]  # the classes with fields that it mentions
     foreign: tuple[type, ...]  # those that need a converter
     problem: str  # why no converter can help
+    active: bool  # decoding it may run hooks, validators or default factories
+    named: dict[str, Any]  # the hints that it mentions, by the names of their classes
+
+
+def signature(function: abc.Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """From Python 3.14 on, annotations are evaluated lazily, and may name what is not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 def is_model(kind: Any) -> bool:
     """A pydantic model or pydantic dataclass."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__") and "pydantic" in sys.modules
+
+
+def is_base_model(kind: Any) -> bool:
+    return is_model(kind) and not dataclasses.is_dataclass(kind)
+
+
+def is_root_model(kind: Any) -> bool:
+    return bool(getattr(kind, "__pydantic_root_model__", False))
 
 
 def is_record(kind: Any) -> bool:
@@ -51,6 +79,35 @@ def is_record(kind: Any) -> bool:
         or issubclass(kind, msgspec.Struct)
         or is_model(kind)
     )
+
+
+@functools.lru_cache(1024)
+def has_hooks(kind: Any) -> bool:
+    """Whether creating an instance runs code that may change or refuse the fields."""
+    checked = any(one.validator or one.converter for one in getattr(kind, "__attrs_attrs__", ()))
+    return is_model(kind) or checked or any(hasattr(kind, hook) for hook in HOOKS)
+
+
+@functools.lru_cache(1024)
+def is_active(kind: Any) -> bool:
+    """Whether two instances that are made from the same data may differ."""
+    if has_hooks(kind):
+        return True
+    if issubclass(kind, msgspec.Struct):
+        declared = [getattr(one, "factory", None) for one in kind.__struct_defaults__]
+    else:
+        declared = list(map(factory_of, getattr(kind, "__attrs_attrs__", None) or _dataclass_fields(kind)))
+    return any(one not in (None, list, dict, set) for one in declared)
+
+
+def _dataclass_fields(kind: Any) -> tuple[Any, ...]:
+    return dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+
+
+def factory_of(field: Any) -> Any:
+    """The default factory of a field of a dataclass, an attrs class or a pydantic dataclass, or None."""
+    places = (field, "default_factory"), (field.default, "factory"), (field.default, "default_factory")
+    return next(filter(callable, (getattr(holder, name, None) for holder, name in places)), None)
 
 
 def is_abstract(kind: type) -> bool:
@@ -122,6 +179,44 @@ def fields(hint: Any) -> dict[str, Any]:
     return {name: _substitute(hints.get(name, Any), given) for name in field_names(kind)}
 
 
+@functools.lru_cache(1024)
+def attribute(kind: Any, name: str) -> Any:
+    """The hint of an attribute that is not a field, if it has one that can be resolved."""
+    with suppress(Exception):
+        for base in kind.__mro__:
+            if name in (declared := inspect.get_annotations(base)):
+                holder = types.SimpleNamespace(__annotations__={name: declared[name]})
+                shape(hint := typing.get_type_hints(holder, vars(sys.modules[base.__module__]))[name])
+                return hint
+    return Any
+
+
+def fits(value: Any, hint: Any) -> bool:
+    """Whether the value has the classes that the hint names, so that reading it by the hint does not change it."""
+    if type(value) is hint:
+        return hint not in (list, tuple, set, frozenset, dict) or not value
+    kind, arguments = class_of(hint := bare(hint)), get_args(hint)
+    if is_union(hint):
+        return any(fits(value, one) for one in arguments)
+    if kind is typing.Literal:
+        return any(type(one) is type(value) and one == value for one in arguments)
+    if hint is Any or not isinstance(kind, type):
+        return type(value) in SCALARS
+    if hasattr(kind, "__required_keys__"):
+        return type(value) is dict and all(fits(one, fields(hint).get(key, ...)) for key, one in value.items())
+    if has_fields(kind) or (needs_converter(kind) and not _describes_plain_values(kind)):
+        return kind in type(value).__mro__
+    own: Any = type(value)
+    if own is not kind:
+        return False
+    if kind is dict:
+        key_hint, item_hint = arguments or (Any, Any)
+        return all(fits(key, key_hint) and fits(one, item_hint) for key, one in value.items())
+    if kind is tuple and arguments and arguments[-1] is not Ellipsis:
+        return len(value) == len(arguments) and all(map(fits, value, arguments))
+    return kind not in (list, tuple, set, frozenset) or all(fits(one, (*arguments, Any)[0]) for one in value)
+
+
 def _substitute(hint: Any, given: dict[Any, Any]) -> Any:
     if isinstance(hint, TypeVar):
         return given.get(hint, hint)
@@ -167,7 +262,8 @@ def _shape(root: Any) -> Shape:
             pending += get_args(hint)
         else:
             foreign.append(kind)
-    return Shape(native and not foreign, tuple(records), tuple(foreign), problem)
+    named = {kind.__name__: hint for hint in reversed(seen) if isinstance(kind := class_of(hint), type)}
+    return Shape(native and not foreign, tuple(records), tuple(foreign), problem, any(map(is_active, records)), named)
 
 
 _cached_shape = functools.lru_cache(1024)(_shape)

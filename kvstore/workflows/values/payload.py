@@ -2,7 +2,7 @@
 
 Plain values take one call of msgspec in each direction. Only the others pass through writer and reader.
 
-Invariant: stored bytes never select a class. Only the reader's type hints do.
+Invariant: stored bytes never select a class of the application. Only the reader's type hints do.
 Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
 """
 
@@ -18,9 +18,9 @@ import zlib
 from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from types import SimpleNamespace
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import msgspec
 
@@ -30,6 +30,7 @@ from kvstore.runs.views import value_of
 from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
 from kvstore.workflows.values import hints
+from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.reader import Noted, Reader, unwrap
 from kvstore.workflows.values.writer import Writer
@@ -50,6 +51,11 @@ class Codec(Protocol):
     def encode(self, data: bytes, /) -> bytes: ...
 
     def decode(self, data: bytes, /) -> bytes: ...
+
+
+class Received(NamedTuple):
+    value: Any
+    validated: bytes = b""  # if validators made the value: a payload from which it is rebuilt without them
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,7 +84,28 @@ class Payloads:
 
     def decode(self, data: bytes, hint: Any = Any, what: str = "the value") -> Any:
         """Without a hint, classes with fields become dicts, and tuples and sets become lists. Raises PayloadError."""
-        return self.read(self.open(data), hint, what)
+        return self.read(self.open(data), hint, what)[0]
+
+    def receive(self, data: bytes, hint: Any, what: str) -> Received:
+        """As `decode`, for workflow code, which must see the same value on replay."""
+        return self.settle(
+            self.open(data),
+            lambda stored: self.read(stored, hint, what),
+            lambda value: self.write(value, what, PAYLOAD_BYTES_MAX, hint),
+        )
+
+    def settle(self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes]) -> Received:
+        """Invariant: the first execution also gets the rebuilt value.
+
+        An outcome that cannot be stored or rebuilt is validated again at each replay, from the data that was sent.
+        """
+        value, validated = read(data)
+        if validated and self.rules:
+            with suppress(PayloadError):
+                rebuilt, again = read(stored := write(value))
+                if not again:
+                    return Received(rebuilt, self.seal(stored))
+        return Received(value)
 
     def show(self, data: bytes | None) -> Any:
         """For a view, which must not fail because of one payload."""
@@ -133,24 +160,26 @@ class Payloads:
                 return Writer(self.converter, zones=self.rules, classes=classes).write(value)
         return data
 
-    def read(self, data: bytes | Node, hint: Any, what: str) -> Any:
-        """As `decode`, without the codec."""
+    def read(self, data: bytes | Node, hint: Any, what: str) -> tuple[Any, bool]:
+        """As `decode`, without the codec. Also returns whether validators or default factories may have run."""
         try:
             if not isinstance(data, Node):
                 if not self.rules:
                     with suppress(*_ERRORS):  # whatever 0.3.0 could read stays the same
-                        return msgspec.msgpack.decode(envelope.split(data)[0], type=hint)
-                if not data.startswith(envelope.NOTED) and hints.shape(hint).native:
-                    return msgspec.msgpack.decode(data, type=hint)
+                        return msgspec.msgpack.decode(envelope.split(data)[0], type=hint), False
+                if not data.startswith(envelope.NOTED) and (shape := hints.shape(hint)).native:
+                    return msgspec.msgpack.decode(data, type=hint), shape.active
                 data = self.load(data)
-            return Reader(self.converter).read(data.value, hint)
+            reader = Reader(self.converter, whole=data.whole)
+            return reader.read(data.value, hint), reader.validated
         except Exception as error:  # from validators and the converter, too
             raise PayloadError(f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}") from None
 
     def load(self, data: bytes) -> Node:
-        if self.rules and envelope.has_zones(data) and (run := _calling_run()) is not None:
+        notes = envelope.notes_of(data) if self.rules else []
+        if any(note.offset is not None for note in notes) and (run := _calling_run()) is not None:
             run.require_rules("a datetime has kept its offset")
-        return Node(envelope.load(data, Noted, offsets=self.rules, zones=True))
+        return Node(envelope.load(data, Noted, offsets=self.rules, zones=True), any(note.whole for note in notes))
 
     def check(self, hint: Any, what: str) -> None:
         """Raises PayloadError if values of this type cannot arrive. Runs of 0.3.0 only find out if they have to."""
@@ -173,6 +202,7 @@ class Node:
     """A payload, or a part of one, that is decoded but not yet converted to its hint."""
 
     value: Any
+    whole: bool  # the payload has instances that were stored whole
 
 
 PLAIN = Payloads()
@@ -200,7 +230,7 @@ def _needs_classes(value: object, data: bytes, hint: Any) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or any(type.__subclasses__(kind) for kind in shape.records)
+    return not shape.native or shape.active or any(type.__subclasses__(kind) for kind in shape.records)
 
 
 def _refuse_problem(shape: hints.Shape, what: str) -> None:
@@ -213,7 +243,7 @@ class Signature:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = inspect.unwrap(function)
-        self._signature = inspect.signature(function)
+        self._signature = hints.signature(function)
         self._name = name
         self._input = f"the input of {name}"
         self._output = f"the result of {name}"
@@ -250,33 +280,50 @@ class Signature:
         self, arguments: Sequence[Any], keywords: Mapping[str, Any] | None = None, payloads: Payloads = PLAIN
     ) -> bytes:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
-        bound = self._bind(arguments, keywords or {})
-        call = {"args": bound.args, "kwargs": bound.kwargs} if bound.kwargs else bound.args
-        data = payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
+        data = self._write_arguments(arguments, keywords or {}, payloads)
         self._read_arguments(data, payloads)
         return _stored_input(data, payloads)
 
-    def decode_arguments(self, data: bytes, payloads: Payloads = PLAIN) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        return self._read_arguments(envelope.from_input(payloads.open(data)), payloads)
+    def decode_arguments(self, data: bytes, payloads: Payloads = PLAIN) -> Arguments:
+        return self._read_arguments(envelope.from_input(payloads.open(data)), payloads)[0]
 
-    def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        bound = self._bind(*self._split(data, payloads))
+    def receive_arguments(self, data: bytes, payloads: Payloads) -> Received:
+        return payloads.settle(
+            envelope.from_input(payloads.open(data)),
+            lambda stored: self._read_arguments(stored, payloads),
+            lambda call: self._write_arguments(call[0], call[1], payloads),
+        )
+
+    def _write_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any], payloads: Payloads) -> bytes:
+        bound = self._bind(arguments, keywords)
+        call = {"args": bound.args, "kwargs": bound.kwargs} if bound.kwargs else bound.args
+        return payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
+
+    def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[Arguments, bool]:
+        bound, validated = self._bind(*self._split(data, payloads)), False
+
+        def read(name: str, raw: bytes | Node) -> Any:
+            nonlocal validated
+            value, now = payloads.read(raw, self._parameters[name], self._argument(name))
+            validated |= now
+            return value
+
         for name, raw in bound.arguments.items():
-            hint, what = self._parameters[name], self._argument(name)
             if isinstance(raw, tuple):
-                bound.arguments[name] = tuple(payloads.read(one, hint, what) for one in raw)
+                bound.arguments[name] = tuple(read(name, one) for one in raw)
             elif isinstance(raw, dict):
-                bound.arguments[name] = {key: payloads.read(one, hint, what) for key, one in raw.items()}
+                bound.arguments[name] = {key: read(name, one) for key, one in raw.items()}
             else:
-                bound.arguments[name] = payloads.read(raw, hint, what)
-        return bound.args, bound.kwargs
+                bound.arguments[name] = read(name, raw)
+        return (bound.args, bound.kwargs), validated
 
     def _split(self, data: bytes, payloads: Payloads) -> tuple[list[Any], dict[str, Any]]:
         try:
             if data.startswith(envelope.NOTED):
-                call = unwrap(payloads.load(data).value)
+                call = unwrap((node := payloads.load(data)).value)
                 args, kwargs = (call, {}) if isinstance(call, list) else (unwrap(call["args"]), call["kwargs"])
-                return list(map(Node, args)), {key: Node(one) for key, one in kwargs.items()}
+                part = partial(Node, whole=node.whole)
+                return list(map(part, args)), {key: part(one) for key, one in kwargs.items()}
             call = _CALL.decode(data)
         except _ERRORS as error:
             raise PayloadError(f"{self._input} cannot be read: {error}") from None
@@ -297,6 +344,9 @@ class Signature:
 
     def decode_result(self, data: bytes, payloads: Payloads = PLAIN) -> Any:
         return payloads.decode(data, self._result, self._output)
+
+    def receive_result(self, data: bytes, payloads: Payloads) -> Received:
+        return payloads.receive(data, self._result, self._output)
 
     def _argument(self, name: str) -> str:
         return f"argument {name!r} of {self._name}"

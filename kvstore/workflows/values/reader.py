@@ -1,22 +1,23 @@
 """Builds a hinted value from a decoded payload, where msgspec cannot: models, unions of classes, converters, zones.
 
-Invariant: a stored class name only chooses among the classes that the hint lists.
+Invariant: a value is validated once. An instance that was stored whole is only rebuilt. Other data, such as JSON, is
+           validated, and the reader reports that, so that the outcome can be stored.
+Invariant: a stored class name only chooses among the classes that the hint lists, and a few standard ones.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import functools
 import inspect
-import sys
 from collections import abc
 from contextlib import suppress
-from typing import Any, NamedTuple, get_args
+from typing import Any, get_args
 
 import msgspec
 
+from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
-from kvstore.workflows.values import hints
+from kvstore.workflows.values import hints, instances
 from kvstore.workflows.values.hints import Converter
 
 TYPE_KEY = "$type"  # in JSON input: the name of a union's member
@@ -32,33 +33,48 @@ def unwrap(node: Any) -> Any:
     return node.value if isinstance(node, Noted) else node
 
 
-class Reader(NamedTuple):
-    converter: Converter | None
-    in_model: bool = False  # pydantic reads the classes that nothing else knows
+class Reader:
+    """`whole` is whether the payload has instances that were stored whole."""
+
+    def __init__(self, converter: Converter | None, *, whole: bool) -> None:
+        self.validated = False  # hooks, validators or default factories may have run
+        self._converter = converter
+        self._whole = whole
+        self._models = 0  # that enclose the current value. pydantic reads the classes that nothing else knows
 
     def read(self, node: Any, hint: Any) -> Any:
         shape = hints.shape(hint)
-        if shape.native:
+        if shape.native and not (self._whole and shape.records and (shape.active or self._models)):
+            self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
         if (bare := hints.bare(hint)) is not hint:
             return self.read(node, bare)
         kind, value = hints.class_of(hint), unwrap(node)
         if hints.is_union(hint):
             return self._choose(node, get_args(hint))
-        if hints.is_model(kind):
-            return self._model(node, hint)
         if hints.has_fields(kind):
-            _check_subclass(node, (kind,))
-            return self._record(value, hint)
-        if shape.problem and not self.in_model:
+            return self._record(node, hint)
+        if shape.problem and not self._models:
             raise TypeError(shape.problem)
         if kind not in shape.foreign and not shape.problem:
             return self._collection(value, kind, get_args(hint))
-        if self.converter is not None and self.converter.handles(kind):
-            return self.converter.decode(kind, _strip(node))
-        if self.in_model:
-            return _validate(_strip(node), hint)
+        if self._converter is not None and self._converter.handles(kind):
+            return self._converter.decode(kind, _strip(node))
+        if self._models:
+            return instances.validate(self._as_stored(value, tuple.__class_getitem__(get_args(hint))), hint)
         raise TypeError(f"{kind.__name__} needs a converter")
+
+    def _as_stored(self, node: Any, hint: Any = Any) -> Any:
+        """The value with the classes that it had, as far as they are standard or the hint mentions them."""
+        value, name = unwrap(node), node.note.classes[0] if isinstance(node, Noted) else ""
+        kind = hints.STANDARD.get(name) or hints.shape(hint).named.get(name)
+        if kind is not None and kind not in (tuple, set, frozenset):
+            return self.read(node, kind)
+        if isinstance(value, dict):
+            return {self._as_stored(key, hint): self._as_stored(one, hint) for key, one in value.items()}
+        if isinstance(value, list | tuple):
+            return (kind or type(value))(self._as_stored(one, hint) for one in value)
+        return value
 
     def _collection(self, value: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         if not arguments:
@@ -74,7 +90,62 @@ class Reader(NamedTuple):
         build: Any = kind if kind in (tuple, frozenset) else set if issubclass(kind, abc.Set) else list
         return build(self.read(one, arguments[0]) for one in value)
 
-    def _read_fields(self, value: Any, hint: Any) -> dict[str, Any]:
+    def _record(self, node: Any, hint: Any) -> Any:
+        kind = hints.class_of(hint)
+        note = node.note if isinstance(node, Noted) and kind.__name__ in node.note.classes else None
+        if not hints.is_root_model(kind):
+            _check_subclass(node, (kind,))
+        if note and note.whole:
+            return self._rebuild(node, hint)
+        if hints.is_model(kind):
+            if note and not _revalidated_by_0_4(kind):
+                with suppress(Exception):
+                    return self._rebuild(node, hint)
+            self.validated = True
+            return instances.validate(_strip(node), hint)
+        found = self._fields(unwrap(node), hint, Note())
+        if hints.is_record(kind):
+            self.validated |= hints.is_active(kind)
+            return instances.construct(kind, found)
+        if missing := sorted(getattr(kind, "__required_keys__", set()) - found.keys()):
+            raise ValueError(f"Object missing required field `{missing[0]}`")
+        return kind(**found)
+
+    def _rebuild(self, node: Noted, hint: Any) -> Any:
+        kind, value, note = hints.class_of(hint), node.value, node.note
+        if hints.is_root_model(kind):
+            value = {"root": Noted(value, note.root) if note.root and note.root.classes else value}
+        self._models += hints.is_model(kind)
+        try:
+            found = self._fields(value, hint, note)
+            attributes = envelope.load(note.attributes, Noted, zones=True) if note.attributes else {}
+            attributes = {name: self._as_stored(one, hints.attribute(kind, name)) for name, one in attributes.items()}
+        finally:
+            self._models -= hints.is_model(kind)
+        if serialized := [name for name in note.remade if name in hints.fields(hint) and name not in found]:
+            made = instances.validate(_strip(node), hint)
+            found |= {name: getattr(made, name) for name in serialized}
+        added = instances.defaults(kind, found)  # the class has gained fields, or the struct omits defaults
+        self.validated |= bool(added) and not (
+            issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults
+        )
+        given, found = found.keys() - note.unset, found | added
+        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys()
+        if gained or set(note.remade) - found.keys():
+            record = instances.remake(kind, found)
+        elif issubclass(kind, msgspec.Struct) or (not note.whole and hints.is_base_model(kind)):
+            record = instances.construct(kind, found)
+        else:
+            record = instances.blank(kind)
+        if hints.is_base_model(kind):
+            allowed = kind.model_config.get("extra") == "allow"
+            extra = {key: self._as_stored(one) for key, one in value.items() if allowed and key not in found}
+            object.__setattr__(record, "__pydantic_fields_set__", given | extra.keys())
+            if not hints.is_root_model(kind):
+                object.__setattr__(record, "__pydantic_extra__", extra if allowed else None)
+        return instances.fill(record, {name: found[name] for name in hints.fields(hint) if name in found} | attributes)
+
+    def _fields(self, value: Any, hint: Any, note: Note) -> dict[str, Any]:
         kind, declared, found = hints.class_of(hint), hints.fields(hint), {}
         keys, config = hints.stored_names(kind), getattr(kind, "__struct_config__", None)
         if issubclass(kind, tuple) or (config and config.array_like):
@@ -83,46 +154,14 @@ class Reader(NamedTuple):
         elif config and config.tag is not None and _expect(value, dict).get(config.tag_field, config.tag) != config.tag:
             raise ValueError(f"Expected the tag {config.tag!r}")
         for name, key in keys.items():
-            if key in _expect(value, dict):
-                try:
-                    found[name] = self.read(value[key], declared[name])
-                except (msgspec.ValidationError, TypeError, ValueError) as error:
+            if key not in _expect(value, dict) or (name in note.remade and name in note.loose):
+                continue
+            try:
+                found[name] = (self._as_stored if name in note.loose else self.read)(value[key], declared[name])
+            except Exception as error:  # from the converter and pydantic, too
+                if name not in note.remade:
                     raise ValueError(f"field `{key}`: {error}") from None
         return found
-
-    def _record(self, value: Any, hint: Any) -> Any:
-        kind, found = hints.class_of(hint), self._read_fields(value, hint)
-        if dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__"):
-            return _assemble(kind, found)
-        if missing := sorted(getattr(kind, "__required_keys__", set()) - found.keys()):
-            raise ValueError(f"Object missing required field `{missing[0]}`")
-        return kind(**found)
-
-    def _model(self, node: Any, hint: Any) -> Any:
-        """A model that was sent as one has been validated. Anything else, such as JSON input, is validated now."""
-        kind, value, inner = hints.class_of(hint), unwrap(node), self._replace(in_model=True)
-        sent = isinstance(node, Noted) and kind.__name__ in node.note.classes
-        if getattr(kind, "__pydantic_root_model__", False):
-            with suppress(Exception):
-                if sent:
-                    return kind.model_construct(inner.read(value, hints.fields(hint)["root"]))
-            return _validate(_strip(node), hint)
-        _check_subclass(node, (kind,))
-        # Only validation sets private attributes and replaces enums by their values. It also reads unusual fields.
-        config = getattr(kind, "model_config", {})
-        if sent and not getattr(kind, "__private_attributes__", None) and not config.get("use_enum_values"):
-            with suppress(Exception):
-                found = inner._read_fields(value, hint)
-                if dataclasses.is_dataclass(kind):
-                    if len(found) == len(hints.fields(hint)):
-                        return _assemble(kind, found, hooks=False)
-                elif all(name in found or not field.is_required() for name, field in kind.model_fields.items()):
-                    extra = {key: _strip(one) for key, one in value.items() if key not in found}
-                    extra = extra if config.get("extra") == "allow" else {}
-                    model = kind.model_construct({*found, *extra} - {*node.note.unset}, **found, **extra)
-                    vars(model).update(found)  # one field's alias may be another's name
-                    return model
-        return _validate(_strip(node), hint)
 
     def _choose(self, node: Any, members: tuple[Any, ...]) -> Any:
         value = unwrap(node)
@@ -190,35 +229,8 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
                 raise ValueError(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
 
 
-def _assemble(kind: Any, found: dict[str, Any], *, hooks: bool = True) -> Any:
-    """As msgspec does, without `__init__`, which may convert its arguments."""
-    record = object.__new__(kind)
-    for field in getattr(kind, "__attrs_attrs__", None) or dataclasses.fields(kind):
-        factory = getattr(field, "default_factory", getattr(field.default, "factory", dataclasses.MISSING))
-        if field.name in found:
-            value = found[field.name]
-        elif factory is not dataclasses.MISSING:
-            value = factory(record) if getattr(field.default, "takes_self", False) else factory()
-        elif (value := field.default) is dataclasses.MISSING or repr(value) == "NOTHING":
-            raise ValueError(f"Object missing required field `{field.name}`")
-        object.__setattr__(record, field.name, value)
-    if hooks and hasattr(kind, "__attrs_attrs__"):
-        sys.modules["attr"].validate(record)
-    for hook in ("__post_init__", "__attrs_post_init__") if hooks else ():
-        getattr(record, hook, lambda: None)()
-    return record
-
-
-@functools.lru_cache(1024)
-def _validator(hint: Any) -> abc.Callable[[Any], Any]:
-    validate = sys.modules["pydantic"].TypeAdapter(hint).validate_python
-    by_name = {"by_name": True} if "by_name" in inspect.signature(validate).parameters else {}  # pydantic 2.11
-    return functools.partial(validate, strict=False, **by_name)
-
-
-def _validate(value: Any, hint: Any) -> Any:
-    try:
-        return _validator(hint)(value)
-    except sys.modules["pydantic_core"].ValidationError as error:  # its own message would quote the payload
-        problems = [f"{one['msg']} - at `{'.'.join(map(str, ('$', *one['loc'])))}`" for one in error.errors()[:5]]
-        raise ValueError("; ".join(problems)) from None
+def _revalidated_by_0_4(kind: Any) -> bool:
+    """That release stored no private attributes. Its runs keep the values that they have seen."""
+    config = getattr(kind, "model_config", {})
+    lossy = getattr(kind, "__private_attributes__", None) or config.get("use_enum_values")
+    return bool(lossy) and not hints.is_root_model(kind)

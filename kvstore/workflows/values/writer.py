@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import functools
 import sys
+from collections import deque
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
@@ -12,13 +14,16 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
-from kvstore.workflows.values.hints import Converter, field_names, is_model, is_record, needs_converter, stored_names
+from kvstore.workflows.values import hints, instances
+from kvstore.workflows.values.hints import Converter
 
-_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+ATTRIBUTE_BYTES_MAX = 64 * 1024  # in one payload. Further attributes are made again by their classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
+_COLLECTIONS = (list, tuple, set, frozenset)
 
 
 class Writer:
@@ -30,7 +35,10 @@ class Writer:
         self._classes = classes
         self._notes: dict[int, Note] = {}
         self._count = 0
-        self._models = 0  # that enclose the current value
+        self._in_model = False
+        self._records: set[int] = set()  # that have been written, or are being written
+        self._referred: set[int] = set()  # those of them that an attribute refers to
+        self._attribute_bytes = 0
 
     def write(self, value: object) -> bytes:
         body = msgspec.msgpack.encode(self._visit(value))
@@ -40,11 +48,11 @@ class Writer:
         kind: Any = type(value)
         place = self._count
         self._count += 1
-        if kind in _PLAIN:
+        if kind in hints.SCALARS:
             return value
-        if is_model(kind):
-            return self._model(value, place)
-        if (self._classes or self._models) and kind not in (list, dict) and place not in self._notes:
+        if hints.is_record(kind) and (self._classes or self._in_model):
+            return self._record(value, place)
+        if (self._classes or self._in_model) and kind not in (list, dict) and place not in self._notes:
             self._notes[place] = Note(_names(kind))
         if kind is datetime and self._zones and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
             zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
@@ -52,7 +60,7 @@ class Writer:
             self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
         if kind in _LEAVES or isinstance(value, UUID):
             return value
-        if self._converter is not None and needs_converter(kind) and self._converter.handles(kind):
+        if self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind):
             self._count = place
             return self._visit(self._converter.encode(value))
         if isinstance(value, dict):
@@ -60,7 +68,7 @@ class Writer:
             if len(items) != len(value):
                 raise ValueError("two keys of a dict have the same stored form")
             return items
-        if isinstance(value, list | tuple | set | frozenset):
+        if isinstance(value, _COLLECTIONS) or (kind is deque and self._in_model):
             return tuple(map(self._visit, value))
         self._count = place
         return self._visit(self._simplify(value))
@@ -69,66 +77,112 @@ class Writer:
         kind = type(value)
         if isinstance(value, enum.Enum):
             return value.value
-        if isinstance(value, msgspec.Struct):
-            return _struct(value)
-        if is_record(kind):
-            return _fields(value)
+        if hints.is_record(kind):
+            return _layout(value)
         if kind is msgspec.Raw:
             return msgspec.msgpack.decode(value)
-        if self._models:
+        if self._in_model:
             if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
                 return value.get_secret_value()
             if (simple := sys.modules["pydantic_core"].to_jsonable_python(value)) is not value:
                 return simple
         raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
 
-    def _model(self, model: Any, place: int) -> Any:
-        """Stores the fields as they are, so that the reader need not run validators on their own output."""
-        kind: Any = type(model)
-        given = getattr(model, "model_fields_set", field_names(kind))
-        unset = tuple(name for name in field_names(kind) if name not in given)
-        self._notes.setdefault(place, Note(_names(kind), unset))
-        self._models += 1
-        if getattr(kind, "__pydantic_root_model__", False):
+    def _record(self, record: Any, place: int) -> Any:
+        """Stores the instance as it is, so that the reader need not run validators on their own output."""
+        kind: Any = type(record)
+        outer, self._in_model = self._in_model, self._in_model or hints.is_model(kind)
+        converted, remade = self._notes.pop(place, None), list[str]()
+        self._records.add(id(record))
+        if hints.is_root_model(kind):
             self._count = place
-            stored = self._field(model, None, model.root)
+            stored = self._field(record, "root", record.root, remade)
+        elif hints.is_model(kind):
+            values = instances.fields_of(record) | (getattr(record, "__pydantic_extra__", None) or {})
+            stored = {self._visit(name): self._field(record, name, one, remade) for name, one in values.items()}
         else:
-            values = _fields(model) | (getattr(model, "__pydantic_extra__", None) or {})
-            stored = {self._visit(name): self._field(model, name, value) for name, value in values.items()}
-        self._models -= 1
+            self._count = place
+            stored = self._visit(_layout(record))
+        root = self._notes.get(place)
+        note = converted or self._describe(record, remade)
+        self._notes[place] = replace(note, root=root, offset=root.offset, zone=root.zone) if root else note
+        self._in_model = outer
         return stored
 
-    def _field(self, model: Any, name: str | None, value: Any) -> Any:
-        place, noted, models = self._count, len(self._notes), self._models
+    def _describe(self, record: Any, remade: list[str]) -> Note:
+        kind: Any = type(record)
+        if not (self._in_model or hints.has_hooks(kind)):
+            return Note(_names(kind), whole=hints.is_active(kind))
+        given = getattr(record, "model_fields_set", hints.field_names(kind))
+        unset = tuple(name for name in hints.field_names(kind) if name not in given)
+        loose: list[str] = []
+        with suppress(NameError):  # the reader reports a hint that cannot be resolved
+            declared = hints.fields(kind)
+            loose += (name for name, one in instances.fields_of(record).items() if not hints.fits(one, declared[name]))
+        attributes = self._attributes(record, remade)
+        if id(record) in self._referred:  # its hooks have linked its parts to it, and must do so again
+            remade.append("")
+        return Note(_names(kind), unset, whole=True, loose=tuple(loose), attributes=attributes, remade=tuple(remade))
+
+    def _attributes(self, record: Any, remade: list[str]) -> bytes:
+        if not (held := instances.attributes_of(record)):
+            return b""
+        kind: Any = type(record)
+        kept, data = {}, b""
+        with suppress(TypeError, ValueError, OverflowError, RecursionError):
+            kept = {
+                name: one for name, one in held.items() if self._is_data(one, hints.shape(hints.attribute(kind, name)))
+            }
+            inner = Writer(self._converter, zones=True, classes=True)
+            inner._records, inner._in_model = self._records, self._in_model
+            data = inner.write(kept) if kept else b""
+        if self._attribute_bytes + len(data) > ATTRIBUTE_BYTES_MAX:
+            data = b""
+        self._attribute_bytes += len(data)
+        remade += (name for name in held if not data or name not in kept)
+        return data
+
+    def _is_data(self, value: Any, shape: hints.Shape) -> bool:
+        """Whether a reader with this hint gets an equal value, which refers to no other part of the payload."""
+        kind = type(value)
+        if kind in _COLLECTIONS or kind is dict:
+            return all(self._is_data(one, shape) for one in (value.items() if kind is dict else value))
+        if id(value) in self._records:
+            self._referred.add(id(value))
+            return False
+        hinted = kind.__name__ in shape.named and (hints.is_record(kind) or issubclass(kind, enum.Enum))
+        return hinted or kind in hints.SCALARS or kind in hints.STANDARD.values()
+
+    def _field(self, model: Any, name: str, value: Any, remade: list[str]) -> Any:
+        place, noted, in_model = self._count, len(self._notes), self._in_model
         try:
             return self._visit(value)
         except (TypeError, ValueError):  # it has a type that only the model's own serializer knows
             while len(self._notes) > noted:
                 self._notes.popitem()
-            self._count, self._models = place, models
-            options = {"mode": "json", "by_alias": False, "round_trip": True, "include": name and {name}}
+            self._count, self._in_model = place, in_model
+            remade.append(name)
+            root = hints.is_root_model(type(model))
+            options = {"mode": "json", "by_alias": False, "round_trip": True, "include": None if root else {name}}
             dumped = model.__pydantic_serializer__.to_python(model, **options)
-            return self._visit(dumped[name] if name else dumped)
+            return self._visit(dumped if root else dumped[name])
 
 
 @functools.lru_cache(1024)
 def _names(kind: type) -> tuple[str, ...]:
-    return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:] if is_record(base)))
+    return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:] if hints.is_record(base)))
 
 
-def _fields(record: Any) -> dict[str, Any]:
-    kind: Any = type(record)
-    values = ((name, getattr(record, name, msgspec.UNSET)) for name in field_names(kind))
-    return {name: value for name, value in values if value is not msgspec.UNSET}
-
-
-def _struct(struct: msgspec.Struct) -> Any:
-    """The same layout as msgspec's encoder."""
-    config, values, keys = struct.__struct_config__, _fields(struct), stored_names(type(struct))
+def _layout(record: Any) -> Any:
+    """The same as msgspec's encoder gives."""
+    values = instances.fields_of(record)
+    if not isinstance(record, msgspec.Struct):
+        return values
+    config, keys = record.__struct_config__, hints.stored_names(type(record))
     tag = {} if config.tag is None else {config.tag_field: config.tag}
     if config.array_like:
         return [*tag.values(), *values.values()]
-    for field in msgspec.structs.fields(struct) if config.omit_defaults else ():
+    for field in msgspec.structs.fields(record) if config.omit_defaults else ():
         value = values.get(field.name)
         if value is field.default or (type(value) is field.default_factory in (list, dict, set) and not value):
             values.pop(field.name, None)

@@ -1,0 +1,126 @@
+"""Takes instances of dataclasses, attrs classes, structs and pydantic models apart, and puts them together."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from kvstore.workflows.values import hints
+
+
+def fields_of(record: Any) -> dict[str, Any]:
+    kind: Any = type(record)
+    values = ((name, getattr(record, name, msgspec.UNSET)) for name in hints.field_names(kind))
+    return {name: value for name, value in values if value is not msgspec.UNSET}
+
+
+def attributes_of(record: Any) -> dict[str, Any]:
+    """What the instance holds beside its fields, except for cached properties."""
+    kind: Any = type(record)
+    held = getattr(record, "__dict__", {}) | (getattr(record, "__pydantic_private__", None) or {})
+    names = held.keys() - hints.field_names(kind)
+    return {
+        name: held[name]
+        for name in sorted(names)
+        if not name.startswith("__")
+        and not isinstance(inspect.getattr_static(kind, name, None), functools.cached_property)
+    }
+
+
+def blank(kind: Any) -> Any:
+    """An instance that no code of its class has seen."""
+    record = object.__new__(kind)
+    if hints.is_base_model(kind):
+        object.__setattr__(record, "__pydantic_fields_set__", set())
+        if kind.__private_attributes__ or not hints.is_root_model(kind):
+            object.__setattr__(record, "__pydantic_private__", {} if kind.__private_attributes__ else None)
+    return record
+
+
+def fill(record: Any, values: dict[str, Any]) -> Any:
+    """Set fields and attributes, without running any code of the class."""
+    kind: Any = type(record)
+    for name, value in values.items():
+        if isinstance(record, msgspec.Struct):
+            msgspec.structs.force_setattr(record, name, value)
+        elif not hints.is_base_model(kind):
+            object.__setattr__(record, name, value)
+        else:
+            (record.__pydantic_private__ if name in kind.__private_attributes__ else vars(record))[name] = value
+    return record
+
+
+def defaults(kind: Any, found: dict[str, Any]) -> dict[str, Any]:
+    """The fields that `found` lacks. This runs their factories. Raises ValueError if one is required."""
+    missing = [name for name in hints.field_names(kind) if name not in found]
+    if not missing:
+        return {}
+    if hints.is_base_model(kind) or issubclass(kind, msgspec.Struct):
+        whole = fields_of(construct(kind, found))
+    else:
+        whole = fields_of(_assemble(kind, found))
+    if absent := [name for name in missing if name not in whole and hints.is_base_model(kind)]:
+        raise ValueError(f"Object missing required field `{absent[0]}`")
+    return {name: whole[name] for name in missing if name in whole}
+
+
+def construct(kind: Any, found: dict[str, Any]) -> Any:
+    """Run the hooks that follow `__init__`, which may itself convert its arguments. A model's validators do not run."""
+    found = {name: copy.copy(one) if type(one) in (list, dict, set) else one for name, one in found.items()}
+    if hints.is_base_model(kind):
+        return kind.model_construct(**found)
+    if issubclass(kind, msgspec.Struct):
+        return kind(**found)
+    record = _assemble(kind, found)
+    if hasattr(kind, "__attrs_attrs__"):
+        sys.modules["attr"].validate(record)
+    for hook in hints.HOOKS:
+        getattr(record, hook, lambda: None)()
+    return record
+
+
+def remake(kind: Any, found: dict[str, Any]) -> Any:
+    """A new instance, for the sake of the attributes that its class gives it. Its fields are not to be trusted."""
+    if hints.is_model(kind):
+        with suppress(Exception):  # validators need not accept their own output
+            return validate(found["root"] if hints.is_root_model(kind) else found, kind)
+    return construct(kind, found)
+
+
+def _assemble(kind: Any, found: dict[str, Any]) -> Any:
+    record = object.__new__(kind)
+    for field in getattr(kind, "__attrs_attrs__", None) or dataclasses.fields(kind):
+        if field.name in found:
+            value = found[field.name]
+        elif (factory := hints.factory_of(field)) is not None:
+            value = factory(record) if getattr(field.default, "takes_self", False) else factory()
+        else:
+            value = getattr(field.default, "default", field.default) if hints.is_model(kind) else field.default
+            if value is dataclasses.MISSING or repr(value) in ("NOTHING", "PydanticUndefined"):
+                raise ValueError(f"Object missing required field `{field.name}`")
+        object.__setattr__(record, field.name, value)
+    return record
+
+
+@functools.lru_cache(1024)
+def _validator(hint: Any) -> Callable[[Any], Any]:
+    function = sys.modules["pydantic"].TypeAdapter(hint).validate_python
+    by_name = {"by_name": True} if "by_name" in inspect.signature(function).parameters else {}  # pydantic 2.11
+    return functools.partial(function, strict=False, **by_name)
+
+
+def validate(value: Any, hint: Any) -> Any:
+    """By pydantic. Raises ValueError."""
+    try:
+        return _validator(hint)(value)
+    except sys.modules["pydantic_core"].ValidationError as error:  # its own message would quote the payload
+        problems = [f"{one['msg']} - at `{'.'.join(map(str, ('$', *one['loc'])))}`" for one in error.errors()[:5]]
+        raise ValueError("; ".join(problems)) from None
