@@ -18,7 +18,7 @@ from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.runs.records import FINISHED, Message, Run, decode, encode
 from kvstore.runs.retry import plan_retry
 from kvstore.runs.store import Store, find, require
-from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, move, stored_keys, with_status
+from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, move, stored_keys, to_inbox, with_status
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
@@ -51,28 +51,48 @@ def check_existing(run: Run, record: bytes) -> None:
         raise RunConflict(f"the id {run.id!r} belongs to a run of workflow {existing.name!r}, not {run.name!r}")
 
 
-async def signal(store: Store, run_id: str, name: str, value: bytes, *, signal_id: str, now: int) -> bool:
-    """Return False if the run already has a signal with this id, even if the run has finished since."""
+async def signal(
+    store: Store,
+    run_id: str,
+    name: str,
+    value: bytes,
+    *,
+    signal_id: str,
+    now: int,
+    start: tuple[Run, bytes] | None = None,
+) -> bool:
+    """Return False if the run already has a signal with this id, even if the run has finished since.
+
+    If there is no such run, the signal's transaction also creates `start`, which is a new run and its input.
+    """
     escape_name(name, "signal name")
     _check_size("signal", value, SIGNAL_BYTES_MAX)
-    keys = RunKeys(run_id)
-    key = keys.signal(signal_id)
+    keys, message = RunKeys(run_id), Message("signal", now, signal_id, name, value)
+    key, count = keys.signal(signal_id), Put(0, keys.signals, b"")
     new = Plan([Compare(key, "version", "==", 0)], [])
     for _ in _attempts(run_id):
-        stored = await require(store, run_id)
+        if start is None:
+            stored = await require(store, run_id)
+        elif (found := await find(store, run_id)) is not None:
+            check_existing(start[0], (stored := found).data)
+        else:
+            _check_size("input", start[1], PAYLOAD_BYTES_MAX)
+            if await _commit(store, create(*start) | Plan([], [*to_inbox(keys, message), count])):
+                return True
+            continue
         if stored.run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):
             return False
         if stored.run.status in FINISHED:
             if await store.get_record(key):
                 return False
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
-        limit = SIGNALS_MAX + stored.run.signals_read
-        counted = Plan([Compare(keys.signals, "version", "<", limit)], [Put(0, keys.signals, b"")])
-        done = await store.txn(
-            *new | deliver(stored, Message("signal", now, signal_id, name, value)) | counted, [Get(0, key)]
-        )
+        counted = Plan([Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)], [count])
+        done = await store.txn(*new | deliver(stored, message) | counted, [Get(0, key)])
         if done.failed == 0 and isinstance(old := done.results[0], Found) and (why := decode(Message, old.value).error):
-            raise RunConflict(f"run {run_id!r} rejected the signal with this id, so use another id: {why.message}")
+            raise RunConflict(
+                f"run {run_id!r} rejected the signal with this id, and keeps it for code that can read it. "
+                f"A corrected value needs another id: {why.message}"
+            )
         if done.failed == 2:
             raise TooLarge(f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals")
         if done.failed != 1:

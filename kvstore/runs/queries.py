@@ -22,7 +22,7 @@ from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, WorkerInfo, try_decode
-from kvstore.runs.rules import GUARD
+from kvstore.runs.rules import GUARD, INPUT
 from kvstore.runs.store import Store, find, require, scan
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.transitions import index_keys
@@ -130,7 +130,7 @@ def _timeline(
             child=entry.ref if entry.kind == "child" else None,
         )
         for entry in sorted(journal, key=lambda entry: entry.start_stamp)
-        if entry.kind not in ("unwind", GUARD)
+        if entry.kind not in ("unwind", GUARD) and entry.position != INPUT
     ]
 
 

@@ -124,6 +124,7 @@ class Entry(Record, frozen=True):
     ref: str = ""  # the id of the child run, or of the consumed signal
     rules: int = 0  # see rules.py
     notes: bytes = b""  # of the value, but only while stored: see envelope.py
+    validated: bytes = b""  # a payload: what validation made of the value. Older releases validate `value` themselves
 
     @property
     def start_stamp(self) -> int:
@@ -140,7 +141,7 @@ class Message(Record, frozen=True):
     id: str = ""  # a signal's id, or a child's position
     name: str = ""  # a signal's name, a child's final status, or the run's status when it was asked to cancel
     value: bytes | None = None  # a payload
-    error: Failure | None = None  # a child's failure, or why the run rejected a signal
+    error: Failure | None = None  # a child's failure, or why no wait has taken a signal so far
     notes: bytes = b""  # as in Entry
 
 

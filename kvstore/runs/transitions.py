@@ -190,11 +190,15 @@ def message_key(keys: RunKeys, message: Message) -> bytes:
     return keys.signal(message.id) if message.kind == "signal" else keys.child(message.id)
 
 
+def to_inbox(keys: RunKeys, message: Message) -> list[TxnOperation]:
+    return [Put(0, message_key(keys, message), encode(message)), Put(0, keys.wake, b"")]
+
+
 def deliver(target: Stored, message: Message) -> Plan:
     """Add a message to the inbox, and wake the run. If the condition fails, read the record again."""
     run, now = target.run, message.sent_at
     keys = RunKeys(run.id)
-    then: list[TxnOperation] = [Put(0, message_key(keys, message), encode(message)), Put(0, keys.wake, b"")]
+    then = to_inbox(keys, message)
     if run.status == "running":
         then.append(Put(0, keys.held(run.worker), b""))
     elif run.status == "waiting" or (run.status == "paused" and message.kind == "cancel"):

@@ -58,7 +58,7 @@ class SignalInfo(msgspec.Struct, kw_only=True):
     sent_at: float
     value: Any
     consumed: bool
-    rejected: str | None = None  # why the run set it aside
+    rejected: str | None = None  # why no wait has taken it so far
 
 
 class RunDetail(RunInfo, kw_only=True):

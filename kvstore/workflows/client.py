@@ -179,17 +179,33 @@ class Workflows(Recipe[C]):
         return await queries.list_runs(kv, status=status, name=name, tags=tags, limit=limit, cursor=cursor)
 
     @bridged
-    async def signal(self, kv: Client, id: str, name: str, value: Any = None, *, signal_id: str | None = None) -> bool:
+    async def signal(
+        self,
+        kv: Client,
+        id: str,
+        name: str,
+        value: Any = None,
+        *,
+        signal_id: str | None = None,
+        start: tuple[Any, ...] | None = None,
+    ) -> bool:
         """Send a signal, which is kept until the run waits for it. Raises RunConflict if the run has finished.
+
+        With `start=(workflow, *args)`, a run that does not exist is started in the same transaction.
 
         Returns False if the run already received `signal_id`. After an unknown outcome, the error's `detail` is the
         `signal_id` with which to repeat the call.
         """
+        if start is not None and not (isinstance(start, tuple) and start):
+            raise TypeError(f"start must be a tuple of a workflow and its arguments, not {start!r:.60}")
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         signal_id = self._random_id() if signal_id is None else signal_id
-        now = await _stamp(kv, id)
+        now, new = await _stamp(kv, id), None
+        if start is not None:
+            run, arguments = self._prepare(start[0], start[1:], id, options := StartOptions())
+            new = tracing.linked(_dated(run, options, now)), arguments
         try:
-            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now)
+            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now, start=new)
         except KVError as error:
             if error.definite:
                 raise

@@ -112,7 +112,7 @@ class _Definition:
 
     def _result(self, replay: Replay, entry: Entry) -> Any:
         try:
-            return self.signature.decode_result(entry.value or b"", replay.payloads)
+            return replay.receive(entry, lambda data: self.signature.receive_result(data, replay.payloads))
         except PayloadError as error:
             replay.refuse(f"{error}. Correct the type hint, and then retry the run")
 
@@ -181,7 +181,9 @@ class Workflow(_Definition, Generic[P, R]):
         """Call the function with a run's stored input, and encode its result."""
         replay = running(self._label)
         replay.signature = self.signature
-        args, kwargs = self.signature.decode_arguments(arguments, replay.payloads)
+        args, kwargs = replay.receive_input(
+            arguments, lambda data: self.signature.receive_arguments(data, replay.payloads)
+        )
         return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import MutableMapping
+from collections.abc import MutableMapping, Sequence
 from typing import Any
 
-from kvstore.runs.records import Entry, Failure, Run
+from kvstore.runs.records import Entry, Failure, Message, Run
 
 log = logging.getLogger("kvstore.workflows.worker")
 _application = logging.getLogger("kvstore.workflows.run")
@@ -80,6 +80,13 @@ def run_stopped(
         exc_info=error,
         extra=fields(run.id, run.name, *step) | {"status": status, "error_type": failure.type},
     )
+
+
+def signals_unread(run: Run, what: str, signals: Sequence[Message]) -> None:
+    if signals:
+        names = sorted({signal.name for signal in signals})[:10]
+        text = "run %r %s, and leaves %d of its signals unread: %r"
+        log.warning(text, run.id, what, len(signals), names, extra=fields(run.id, run.name))
 
 
 def _quoted(failure: Failure) -> str:

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 SECONDS = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 5, 30, 300, 3600)
-OUTCOMES = ("completed", "failed", "cancelled", "continued", "paused", "waiting", "released", "lost")
 STEP_OUTCOMES = ("completed", "retried", "failed")
+
+
+class Result(enum.StrEnum):
+    """How an execution ended."""
+
+    COMPLETED = enum.auto()
+    FAILED = enum.auto()
+    CANCELLED = enum.auto()
+    CONTINUED = enum.auto()
+    PAUSED = enum.auto()
+    WAITING = enum.auto()
+    RELEASED = enum.auto()
+    LOST = enum.auto()
 
 
 class WorkerMetrics:
@@ -53,7 +66,7 @@ class WorkerMetrics:
         for name in workflows:
             self.stuck_runs.labels(name)
             self.limit_arrivals.labels(name)
-            for outcome in OUTCOMES:
+            for outcome in Result:
                 self.executions.labels(name, outcome)
 
     def record_step(self, name: str, outcome: str, seconds: float) -> None:

@@ -16,7 +16,7 @@ from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.engine.replay import ContinueAsNew, running
 from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.values import payload
+from kvstore.workflows.values import hints, payload
 from kvstore.workflows.values.copies import shared_under_rules_0
 
 P = ParamSpec("P")
@@ -36,9 +36,9 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: type[
 @overload
 async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = ...) -> Any: ...
 async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
-    """Consume the oldest signal of this name, and return its value. Raises TimeoutError.
+    """Consume the oldest signal of this name that fits `type`, and return its value. Raises TimeoutError.
 
-    A signal that does not fit `type` is rejected, and the wait continues.
+    A signal that does not fit is marked as rejected. It stays unread, so that later code can take it.
     """
     escape_name(name, "signal name")
     replay = running("wait_signal()")
@@ -49,14 +49,14 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
     except PayloadError as error:
         replay.refuse(f"{error}. Then retry the run")
 
-    def read(value: bytes) -> Any:
-        return replay.payloads.decode(value, type, f"signal {name!r}")
+    def read(value: bytes) -> payload.Received:
+        return replay.payloads.receive(value, type, f"signal {name!r}")
 
-    entry = await replay.call("signal", name, limit, read if replay.rules else None)
+    entry = await replay.call("signal", name, limit, type)
     if entry.error is not None:
         raise replay.raised(TimeoutError(entry.error.message), entry)
     try:
-        return None if entry.value is None else read(entry.value)
+        return None if entry.value is None else replay.receive(entry, read)
     except PayloadError as error:
         if not replay.rules:
             raise
@@ -130,7 +130,7 @@ def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None
         raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
     undo, args = cast(Any, undo.bound_to_first(args))
     # Report wrong arguments now, rather than when the compensation is needed.
-    inspect.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
+    hints.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
     replay = running("compensate()")
     invocation = Invocation(undo, args, kwargs).copy(replay.rules)
     if replay.rules and not replay.required and shared_under_rules_0([*args, *kwargs.values()]):

@@ -114,6 +114,7 @@ async def test_signals_that_race_with_transitions_arrive_once_and_in_order(clust
 async def test_only_unread_signals_count_and_storage_stays_bounded(driver, monkeypatch):
     for module in (control, generations):
         monkeypatch.setattr(module, "SIGNALS_MAX", 3)
+    monkeypatch.setattr(continuation, "REJECTED_MAX", 0)
     run_id, sizes = await driver.start(gather_signals, []), set()
     for turn in range(3):
         assert all([await send(driver, run_id, f"{turn}-{at}", value) for at, value in enumerate((1, "bad", 2))])

@@ -1,4 +1,4 @@
-"""A signal that does not fit its type is set aside, and never fails a run."""
+"""A signal that does not fit its type stays unread, and never fails a run."""
 
 import asyncio
 from dataclasses import dataclass
@@ -63,7 +63,8 @@ async def test_a_rejection_is_reported_once_and_keeps_the_deadline(driver, caplo
     driver.skipped += 1000
     await control.signal(driver.kv, run_id, "approved", payload.encode(7), signal_id="s", now=driver.now())
     record = await driver.execute(run_id, order, timers=False)
-    assert (record.status, record.due_at) == ("waiting", deadline)
+    assert record.status == "waiting"
+    assert (await driver.journal(run_id))["1"].due_at == deadline
     assert "cannot be read as" in (await queries.describe(driver.kv, run_id)).signals[0].rejected
     with pytest.raises(RunConflict, match="rejected the signal with this id"):
         await control.signal(driver.kv, run_id, "approved", payload.encode({}), signal_id="s", now=driver.now())

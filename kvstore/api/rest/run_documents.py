@@ -56,11 +56,12 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
-    """A run accepts each `signal_id` once."""
+    """A run accepts each `signal_id` once. With `start`, a run that does not exist starts in the same transaction."""
 
     name: Name
     value: Any = None
     signal_id: Id | msgspec.UnsetType = msgspec.UNSET
+    start: StartRun | msgspec.UnsetType = msgspec.UNSET
 
     def payload(self) -> bytes:
         return _payload(self.value)

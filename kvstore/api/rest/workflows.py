@@ -37,6 +37,7 @@ from kvstore.meta.policy import Access
 from kvstore.runs import control, queries, traces
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.records import Run
 from kvstore.runs.tags import parse_tags
 from kvstore.runs.transitions import new_run
 from kvstore.runs.views import to_json
@@ -81,17 +82,21 @@ class WorkflowEndpoint:
     async def start(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
-        run = new_run(body.id or default_id, body.name, nonce=secrets.token_hex(8), now=self._now())
-        parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
-        run = replace(run, trace=traces.from_headers(parent, ",".join(states)))
-        created = await control.start(store, body.options().apply(run), body.payload())
+        run = self._new_run(request, body.id or default_id, body)
+        created = await control.start(store, run, body.payload())
         return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
 
     async def signal(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, SignalRun)
-        run_id, signal_id = _run_id(request), body.signal_id or default_id
-        created = await control.signal(store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now())
+        run_id, signal_id, start = _run_id(request), body.signal_id or default_id, None
+        if isinstance(body.start, StartRun):
+            if (body.start.id or run_id) != run_id:
+                raise Invalid("the id in start differs from the one in the path: omit it")
+            start = self._new_run(request, run_id, body.start), body.start.payload()
+        created = await control.signal(
+            store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now(), start=start
+        )
         return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
 
     async def cancel(self, request: web.Request) -> web.Response:
@@ -118,6 +123,11 @@ class WorkflowEndpoint:
         with store.several_writes():
             deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id, "deleted": deleted})
+
+    def _new_run(self, request: web.Request, run_id: str, body: StartRun) -> Run:
+        run = new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now())
+        parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
+        return body.options().apply(replace(run, trace=traces.from_headers(parent, ",".join(states))))
 
     def _begin(
         self, request: web.Request, access: Access, *parameters: str, **repeated: list[bytes]

@@ -146,15 +146,28 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 @click.argument("name")
 @click.option("--input", "--value", "value", metavar="JSON", type=parse_json, help="The value. [default: null]")
 @click.option("--signal-id", metavar="ID", help="The run ignores further signals with this id.")
+@click.option("--start", metavar="WORKFLOW", help="If the run does not exist, start it together with the signal.")
+@click.option("--start-input", metavar="JSON", type=parse_json, help="That workflow's one argument.")
 @kvctl_command
-async def signal(target: Target, run_id: str, name: str, value: list[Any] | None, signal_id: str | None) -> None:
+async def signal(
+    target: Target,
+    run_id: str,
+    name: str,
+    value: list[Any] | None,
+    signal_id: str | None,
+    start: str | None,
+    start_input: list[Any] | None,
+) -> None:
     """Send the signal NAME, which is kept until the run waits for it.
 
     Exits with 4 if the run has finished. If the value does not fit the type that the run waits for, the run rejects
     the signal and keeps waiting: `show` prints the reason.
     """
+    if start_input and start is None:
+        raise click.UsageError("--start-input needs --start")
+    new = None if start is None else (start, *(start_input or ()))
     async with _connect(target) as (client, runs):
-        sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id)
+        sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id, start=new)
         _print(target, {"id": run_id, "sent": sent}, "sent" if sent else "already sent")
         await _warn_without_worker(target, client, run_id)
 

@@ -26,7 +26,7 @@ from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
 from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
 from kvstore.workflows.engine.execution import Execution
-from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.metrics import Result, WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
@@ -176,7 +176,7 @@ class Runner:
         self.recovery.request(RunKeys(run.id).partition)
 
     async def _execute(self, claim: _Claim, items: list[Item] | None) -> None:
-        run, metrics, outcome = claim.run, self._metrics, "lost"
+        run, metrics, outcome = claim.run, self._metrics, Result.LOST
         run, span = tracing.begin_execution(run)
         metrics.running.inc()
         try:
@@ -200,9 +200,9 @@ class Runner:
             tracing.fail(span, failure := Failure.of(error))
             try:
                 if (await self._kv.txn(*transitions.pause(run, now_ms(self._kv), failure))).failed is None:
-                    outcome = "paused"
+                    outcome = Result.PAUSED
             finally:
-                logs.run_stopped(run, "paused" if outcome == "paused" else "abandoned", failure, error)
+                logs.run_stopped(run, "paused" if outcome is Result.PAUSED else "abandoned", failure, error)
         finally:
             tracing.end(span, outcome)
             metrics.running.dec()

@@ -13,6 +13,7 @@ from typing import Any
 from kvstore.client import Compare, Delete, Item
 from kvstore.runs import generations, store, transitions
 from kvstore.runs.keys import prefix_end
+from kvstore.workflows import logs
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine.journal import Journal, Lost
@@ -20,6 +21,7 @@ from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.values.payload import Payloads
 
 BATCH_KEYS = 500
+REJECTED_MAX = 100  # signals that the next generation inherits. More could use up its limit
 
 
 def next_version(versions: Mapping[int, Workflow[..., Any]], current: int, arguments: bytes, payloads: Payloads) -> int:
@@ -36,12 +38,14 @@ async def continue_run(journal: Journal, arguments: bytes, version: int) -> None
     run, keys, seen = journal.run, journal.keys, None
     entries = sorted(journal.entries.values(), key=lambda entry: entry.order)
     consumed = [entry.ref for entry in entries if entry.kind == "signal" and entry.ref]
-    rejected = sorted({message.id for message in journal.rejected})
-    if read := [keys.signal(signal_id) for signal_id in (*rejected, *consumed)]:
+    rejected = sorted((one for one in journal.unread_signals() if one.error), key=lambda one: one.sent_at)
+    dropped = rejected[: max(len(rejected) - REJECTED_MAX, 0)]
+    if read := [keys.signal(signal_id) for signal_id in (*(one.id for one in dropped), *consumed)]:
         seen = generations.Seen(await _get(journal, keys.seen) if run.signals_read else None).extended(read)
     nonce = digest(run, "continue")[:24]
     new = generations.next_generation(run, journal.now(), nonce=nonce, version=version, signals_read=len(read))
     await journal.leave(generations.continue_run(run, new, arguments, seen), "pending", nonce)
+    logs.signals_unread(run, "continued as new", dropped)
 
 
 async def clear_leftovers(journal: Journal, items: Sequence[Item] | None) -> Sequence[Item] | None:

@@ -10,8 +10,8 @@ Invariant: no outcome is delivered during a transactional step, so one that comm
 from __future__ import annotations
 
 import asyncio
+import enum
 import functools
-import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -26,21 +26,28 @@ from kvstore.runs.rules import GUARD, guard
 from kvstore.workflows import logs, tracing
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.engine import continuation, signals
+from kvstore.workflows.engine import continuation
 from kvstore.workflows.engine.attempt import Attempt, after
 from kvstore.workflows.engine.journal import Journal, Lost
-from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay, label
+from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay
 from kvstore.workflows.engine.scheduler import CannotContinue
+from kvstore.workflows.engine.stops import Stops
+from kvstore.workflows.engine.waits import Waits
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
-from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.metrics import Result, WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.supervision.watchdog import RunStuck
 from kvstore.workflows.values import payload
 
 PARALLEL_STEPS_MAX = 100
 RESIDENT_MS = 100  # a shorter wait does not suspend the run
-STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
-THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
+
+
+class State(enum.Enum):
+    EXECUTING = enum.auto()
+    DRAINING = enum.auto()  # no step starts, and the run is released once those in flight are journalled
+    FINISHING = enum.auto()  # the write that finishes the run may have been sent
+    ENDED = enum.auto()
 
 
 class Execution:
@@ -71,24 +78,25 @@ class Execution:
         self._loop = asyncio.get_running_loop()
         self._journal = Journal(kv, run, lost, payloads)
         self._replay: Replay
+        self._stops: Stops
+        self._waits = Waits(self._journal)
         self._ready: dict[Call, None] = {}  # steps that can start
         self._running: dict[Call, asyncio.Task[None]] = {}
-        self._waiting: dict[Call, None] = {}  # for a time or a message
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
         self._orphans: list[Entry] = []  # children to cancel
         self._changed = asyncio.Event()
-        self._signal_calls = 0  # that found a signal in the inbox
-        self._draining = False
-        self._grace_end: int | None = None
-        self._stopping_since: int | None = None  # from then on, running steps see that they are cancelled
-        self.finishing = False  # the write that finishes the run may have been sent
-        self.stored: Outcome | None = None  # once that write has committed
+        self._state = State.EXECUTING
+        self.stored: Outcome | None = None  # once the write that finishes the run has committed
+
+    @property
+    def finishing(self) -> bool:
+        return self._state in (State.FINISHING, State.ENDED)
 
     def drain(self) -> None:
-        """Start no more steps, and release the run once those in flight are journalled."""
-        self._draining = True
-        self._changed.set()
+        if self._state is State.EXECUTING:
+            self._state = State.DRAINING
+            self._changed.set()
 
     def notify(self) -> None:
         """Report that the inbox may have a new message."""
@@ -101,8 +109,8 @@ class Execution:
             self._journal.unwritten.append(transitions.Plan([], []))
             self._changed.set()
 
-    async def run(self) -> str:
-        """Return the run's new status, "continued", "released" or "lost". Cancelling the call abandons the run."""
+    async def run(self) -> Result:
+        """Cancelling the call abandons the run."""
         try:
             try:
                 return await self._execute()
@@ -112,9 +120,9 @@ class Execution:
                 self._journal.unwritten.clear()
                 return await self._pause(error)
         except Lost:
-            return "lost"
+            return Result.LOST
 
-    async def _execute(self) -> str:
+    async def _execute(self) -> Result:
         items, self._items = self._items, None
         if self._run.generation:
             items = await continuation.clear_leftovers(self._journal, items)
@@ -125,6 +133,7 @@ class Execution:
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
         self._replay = Replay(self._run, self._journal.entries, self._journal.payloads)  # type: ignore[abstract]
         self._replay.watch = functools.partial(self._supervisor.watch, self._journal)
+        self._stops = Stops(self._journal, self._replay, self._workflow.timeout)
         try:
             advance = self._recover
             while True:
@@ -134,10 +143,12 @@ class Execution:
                     await self._journal.read_inbox()
                 await self._outside_task(advance)
                 advance = self._advance
-                if (status := await self._act()) is not None:
-                    return status
+                if self._waits.needs_inbox:
+                    await self._journal.check_inbox()
+                elif (result := await self._act()) is not None:
+                    return result
         finally:
-            self._stopping_since = 0
+            self._state = State.ENDED
             for task in self._running.values():
                 task.cancel()
             if not self._loop.is_closed():
@@ -174,8 +185,9 @@ class Execution:
         self._collect(replayed=True)
         if self._run.claims > self._run.clean_claim + 1:
             now = self._journal.now()
-            for retry in [call for call in self._waiting if call.kind in STEPS and self._end_of(call, now)]:
-                self._ready[retry] = self._waiting.pop(retry)
+            for retry in [call for call in self._waits.calls if call.kind in STEPS and self._waits.end_of(call, now)]:
+                self._waits.discard(retry)
+                self._ready[retry] = None
             self._interrupted = {call for call in self._ready if not call.request.step.transactional}
         self._advance()
 
@@ -188,15 +200,31 @@ class Execution:
                 continue
             if entry.status == "waiting":
                 self._journal.add(entry)
-                self._waiting[call] = None
+                self._waits.add(call)
             else:
                 self._deliver(entry)
         if self._replay.problem is not None:
             raise self._replay.problem
-        while self._replay.outcome is None and (self._end_waits() or self._stop()):
+        while self._replay.outcome is None and self._deliver_next():
             self._journal.check_size()
+        self._waits.mark_rejections()
         if self._replay.outcome is None:
             self._journal.check_size()
+
+    def _deliver_next(self) -> bool:
+        """End the waits that are over, or else interrupt the code. Returns whether there may be more to do."""
+        stop = self._stops.due()
+        if self._waits.end_due(stop.time if stop else None, self._end_wait):
+            return not self._waits.needs_inbox
+        if stop := self._stops.take(self._running, busy=bool(self._running or self._interrupted)):
+            self._deliver(Entry(stop.kind, stop.kind, "", "completed", self._journal.now()))
+        return stop is not None
+
+    def _end_wait(self, call: Call, entry: Entry) -> None:
+        if call.kind in STEPS:  # its backoff
+            self._ready[call] = None
+        else:
+            self._deliver(entry)
 
     def _deliver(self, entry: Entry) -> None:
         if entry.order:  # a transactional step has stored it
@@ -211,6 +239,8 @@ class Execution:
         replay, journal = self._replay, self._journal
         if replay.required and GUARD not in journal.entries:
             journal.add(guard(replay.required))
+        while replay.validated:  # before the entries of the calls that may depend on these values
+            journal.add(replay.validated.popleft())
         while replay.decided:
             (name, value), now = replay.decided.popleft(), journal.now()
             journal.add(Entry(f"patch:{name}", "patch", name, "completed", now, now, value=payload.encode(value)))
@@ -223,7 +253,7 @@ class Execution:
         while replay.abandoned:
             call = replay.abandoned.popleft()
             self._ready.pop(call, None)
-            self._waiting.pop(call, None)
+            self._waits.discard(call)
             self._interrupted.discard(call)
             if (task := self._running.pop(call, None)) is not None:
                 task.cancel()
@@ -252,104 +282,16 @@ class Execution:
                 journal.add(replace(entry, started_at=self._kv.time_corrections.real(now), due_at=now))
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
-        self._waiting[call] = None
-        if call.kind == "signal" and journal.signals.get(call.name):
-            self._signal_calls += 1
-
-    def _end_waits(self) -> bool:
-        """Deliver timers and messages in the order in which they occurred, however late this worker is."""
-        if not self._waiting:
-            return False
-        now, stop, signal_calls = self._journal.now(), self._stop_due(), self._signal_calls
-        due = [(end[0], call) for call in self._waiting if (end := self._end_of(call, now))]
-        due = sorted((one for one in due if stop is None or one[0] <= stop[0]), key=lambda one: one[0])
-        for _, call in due:
-            if call not in self._waiting or (end := self._end_of(call, now)) is None:
-                continue
-            if call.read is not None and end[1].ref and (problem := signals.misfit(self._journal, call, end[1])):
-                others = (one for one in self._waiting if (it := self._end_of(one, now)) and it[1].ref == end[1].ref)
-                if any(one.kind == "signal" and not signals.misfit(self._journal, one, end[1]) for one in others):
-                    continue  # another wait of the same name takes it
-                signals.reject(self._journal, call.name, problem)
-                break
-            del self._waiting[call]
-            if call.kind in STEPS:
-                self._ready[call] = None
-                continue
-            if call.kind == "signal" and end[1].ref:
-                self._journal.signals[call.name].popleft()
-            self._deliver(end[1])
-            if call.kind == "signal" or self._signal_calls != signal_calls:
-                break  # the code may now wait for a signal that is older than the remaining timers
-        return bool(due)
-
-    def _end_of(self, call: Call, now: int) -> tuple[int, Entry] | None:
-        """When and how a wait ended, if it has."""
-        journal = self._journal
-        entry = journal.entries[call.position]
-        if call.kind == "child" and (message := journal.children.get(call.position)):
-            return message.sent_at, replace(entry, status=message.name, value=message.value, error=message.error)
-        if call.kind == "signal" and (queue := journal.signals.get(call.name)):
-            first = queue[0]
-            if entry.due_at is None or min(first.sent_at, now) <= entry.due_at:
-                return first.sent_at, replace(entry, status="completed", value=first.value, ref=first.id)
-        if entry.due_at is None or entry.due_at > now:
-            return None
-        if call.kind == "signal":
-            error = Failure("TimeoutError", f"signal {call.name!r} did not arrive in time")
-            return entry.due_at, replace(entry, status="failed", error=error)
-        return entry.due_at, replace(entry, status="completed")
-
-    def _deadline(self) -> int | None:
-        entries = self._journal.entries
-        return None if self._replay.returned or "cancel" in entries or "timeout" in entries else self._time_limit()
-
-    def _time_limit(self) -> int | None:
-        if (timeout := self._workflow.timeout) is None:
-            return None
-        run = self._run
-        return after(max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0), timeout)
-
-    def _stop_due(self) -> tuple[int, str] | None:
-        """The time and kind of an interruption that the code has not seen yet."""
-        journal = self._journal
-        if self._replay.returned:
-            return None if self._replay.unwinding is None else (0, "unwind")
-        if journal.cancel is not None and "cancel" not in journal.entries:
-            return journal.cancel.sent_at, "cancel"
-        if (deadline := self._deadline()) is not None and deadline <= journal.now():
-            return deadline, "timeout"
-        return None
-
-    def _stop(self) -> bool:
-        """Interrupt the code once its steps have ended or had their time. Only then can a compensation overtake one."""
-        if (stop := self._stop_due()) is None:
-            self._grace_end = self._stopping_since = None
-            return False
-        now = self._journal.now()
-        self._grace_end = self._grace_end or now + STOP_GRACE_MS
-        if self._journal.cancel is not None or (self._time_limit() or math.inf) <= now:
-            self._stopping_since = self._stopping_since or now
-        if (self._running or self._interrupted) and now < (self._steps_end() or math.inf):
-            return False
-        self._grace_end = self._stopping_since = None
-        self._deliver(Entry(stop[1], stop[1], "", "completed", now))
-        return True
-
-    def _steps_end(self) -> int | None:
-        """When a stop no longer waits for the running steps. A mere failure of another branch waits for threads."""
-        timeouts = [call.request.step.timeout or 0 for call in self._running if call.request.step.threaded]
-        if not timeouts:
-            return self._grace_end
-        if self._stopping_since is None:
-            return self._time_limit()
-        return max(self._stopping_since + THREAD_GRACE_MS, after(self._stopping_since, max(timeouts)))
+        self._waits.add(call)
 
     def _new_attempt(self, call: Call) -> Attempt:
-        return Attempt(self._journal, call, self._supervisor, lambda: self._stopping_since is not None)
+        return Attempt(self._journal, call, self._supervisor, self._wants_steps_to_end)
+
+    def _wants_steps_to_end(self) -> bool:
+        return self._state is State.ENDED or self._stops.cancelled_at is not None
 
     # -- effects
-    async def _act(self) -> str | None:
+    async def _act(self) -> Result | None:
         """Return the result of `run`, or None when there is reason for another round."""
         journal, run = self._journal, self._run
         while self._orphans and self._replay.held is None:  # a retry may need these children
@@ -362,19 +304,17 @@ class Execution:
             return await self._finish(self._replay.outcome, self._replay.error)
         until = self._next_time()
         if not self._running:
-            now = journal.now()
+            now, draining = journal.now(), self._state is State.DRAINING
             if not self._interrupted:
                 run = replace(run, clean_claim=run.claims)
                 if self._replay.held is not None:
                     return await self._hold(run, self._replay.held)
-            if not self._ready and (self._draining or until is None or until > now + RESIDENT_MS):
-                reason = ", ".join(list(dict.fromkeys(label(call.kind, call.name) for call in self._waiting))[:5])
-                plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
+            if not self._ready and (draining or until is None or until > now + RESIDENT_MS):
+                plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=self._waits.describe())
                 journal.stale = True
-                return "waiting" if await journal.leave(plan, "waiting") else None
-            if self._draining:
-                await journal.leave(transitions.release(run, now), "pending")
-                return "released"
+                return Result.WAITING if await journal.leave(plan, "waiting") else None
+            if draining:
+                return await self._release(run)
         await journal.flush()
         if journal.stale:
             await journal.read_inbox()
@@ -391,16 +331,16 @@ class Execution:
         return None
 
     def _next_time(self) -> int | None:
-        if self._grace_end is not None:
-            return self._steps_end()
-        times = [self._deadline(), *(self._journal.entries[call.position].due_at for call in self._waiting)]
+        if self._stops.grace_end is not None:
+            return self._stops.steps_end(self._running)
+        times = self._stops.deadline, self._waits.next_time()
         return min((time for time in times if time is not None), default=None)
 
     async def _start_steps(self) -> bool:
         """Returns whether a transactional step ran."""
-        if self._draining:
+        if self._state is State.DRAINING:
             return False
-        stopping, transactional = self._stop_due() is not None or self._replay.held is not None, None
+        stopping, transactional = self._stops.due() is not None or self._replay.held is not None, None
         for call in list(self._ready):
             if len(self._running) >= PARALLEL_STEPS_MAX:
                 break
@@ -447,17 +387,22 @@ class Execution:
         with suppress(RunNotFound, RunConflict):
             await self._journal.persist(lambda: control.cancel(self._kv, child_id, now=self._journal.now()))
 
-    async def _continue(self, arguments: bytes) -> str:
+    async def _release(self, run: Run) -> Result:
+        await self._journal.leave(transitions.release(run, self._journal.now()), "pending")
+        return Result.RELEASED
+
+    async def _continue(self, arguments: bytes) -> Result:
         if self._journal.cancel is not None and not self._replay.order:  # code that never waits would never see it
             return await self._finish(Outcome("cancelled"))
         version = continuation.next_version(self._versions, self._workflow.version, arguments, self._journal.payloads)
         await continuation.continue_run(self._journal, arguments, version)
-        return "continued"
+        return Result.CONTINUED
 
-    async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> str:
+    async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> Result:
+        """Invariant: if the code ended after a signal timed out, that signal is either refused or read."""
         journal, run, retention = self._journal, self._run, self._workflow.retention
         status, result, error = outcome
-        self.finishing = True
+        self._state = State.FINISHING
         while True:
             parent = None
             if run.parent is not None:
@@ -465,19 +410,24 @@ class Execution:
             now = journal.now()
             expiry = None if retention is None else after(now, retention)
             plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
+            if timed_out := journal.has_unwritten_timeouts:
+                plan.conditions.append(transitions.no_message_since(run, journal.wake))
             if await (journal.leave(plan, status) if error is None else self._leave(plan, status, error, raised)):
                 self.stored = outcome
-                return status
+                logs.signals_unread(run, f"is {status}", journal.unread_signals())
+                return Result(status)
+            if timed_out and await journal.withdraw_timeouts():
+                return await self._release(run)  # the next owner replays up to the wait, which then gets the signal
 
-    async def _hold(self, run: Run, failure: Failure) -> str | None:
+    async def _hold(self, run: Run, failure: Failure) -> Result | None:
         """Pause for `on_error="pause"`, unless a message has arrived: it may be a cancellation."""
         journal = self._journal
         plan = transitions.pause(replace(run, crashes=0), journal.now(), failure)
         plan.conditions.append(transitions.no_message_since(run, journal.wake))
         journal.stale = True
-        return "paused" if await self._leave(plan, "paused", failure, self._replay.error) else None
+        return Result.PAUSED if await self._leave(plan, "paused", failure, self._replay.error) else None
 
-    async def _pause(self, error: Exception) -> str:
+    async def _pause(self, error: Exception) -> Result:
         journal, failure = self._journal, Failure(type(error).__name__, Failure.of(error).message)
         # Only a cancellation of a run that was already paused may skip its compensations.
         if journal.cancel is not None and journal.cancel.name == "paused":
@@ -488,7 +438,7 @@ class Execution:
             failure = replace(failure, message=f"compensations were skipped, because {failure.message}")
             return await self._finish(Outcome("cancelled", error=failure), error)
         await self._leave(transitions.pause(self._run, journal.now(), failure), "paused", failure, error)
-        return "paused"
+        return Result.PAUSED
 
     async def _leave(self, plan: transitions.Plan, status: str, failure: Failure, raised: BaseException | None) -> bool:
         """Store a status that has an error, and report it."""

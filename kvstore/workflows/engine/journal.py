@@ -34,8 +34,8 @@ from kvstore.client import (
 )
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import Entry, Message, Run, encode
-from kvstore.runs.rules import RULES, rules_of
+from kvstore.runs.records import Entry, Failure, Message, Run, encode
+from kvstore.runs.rules import GUARD, RULES, guard, rules_of
 from kvstore.runs.transitions import Plan
 from kvstore.workflows.engine.publications import Publications
 from kvstore.workflows.engine.scheduler import CannotContinue
@@ -71,8 +71,7 @@ class Journal:
         self.rules = run.rules  # final after `load`
         self.entries: dict[str, Entry] = {}
         self.unwritten: deque[Plan] = deque()
-        self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
-        self.rejected: set[Message] = set()  # signals, some of which the store may not show as rejected yet
+        self.signals: dict[str, list[Message]] = {}  # unread, by name and in order of arrival
         self.children: dict[str, Message] = {}  # by position
         self.heartbeats: dict[bytes, bytes] = {}  # by key
         self.cancel: Message | None = None
@@ -80,6 +79,8 @@ class Journal:
         self.wake = 0  # the version of the wake key that the messages cover
         self.stale = False  # the inbox may have more messages
         self.version = 1  # of the owner key
+        self._rejections: dict[str, Failure] = {}  # by signal id. The store may not show them yet
+        self._timeouts: dict[str, int] = {}  # by signal name: how many unwritten plans precede its first timeout
         self._order = 0
         self._bytes = 0
         self._child_bytes = 0  # in the last scan
@@ -134,16 +135,61 @@ class Journal:
         self.wake, messages = await self.persist(lambda: store.read_inbox(self.kv, self.keys, self._child_filter()))
         self._sort(messages)
 
+    async def check_inbox(self) -> None:
+        """Learn whether a message has arrived, without waiting for its event."""
+        found = await self.persist(lambda: self.kv.get_record(self.keys.wake))
+        self.stale |= found is not None and found.version != self.wake
+
+    def unread_signals(self) -> list[Message]:
+        return [signal for queue in self.signals.values() for signal in queue]
+
+    def consume(self, signal: Message) -> None:
+        self.signals[signal.name].remove(signal)
+        if signal.error is not None:
+            self._rejections.pop(signal.id, None)
+            self._rewrite(replace(signal, error=None))
+
+    def reject(self, signal: Message, problem: Failure) -> None:
+        """This marks the signal's own record and adds no call to the journal, so a replay never sees it."""
+        queue, run = self.signals[signal.name], self.run
+        self._rejections[signal.id] = problem
+        queue[queue.index(signal)] = rejected = replace(signal, error=problem)
+        if GUARD not in self.entries:  # a 0.3.0 worker would deliver the signal
+            self.add(guard("it rejected a signal"))
+        self._rewrite(rejected)
+        fields = {"run_id": run.id, "workflow": run.name}
+        log.warning("run %r rejected the signal with id %r: %r", run.id, signal.id, problem.message, extra=fields)
+
+    def _rewrite(self, signal: Message) -> None:
+        self.unwritten.append(Plan([], [Put(0, self.keys.signal(signal.id), encode(signal))]))
+
+    def expect_timeout(self, name: str) -> None:
+        """The next entry ends a wait for this signal with a timeout."""
+        self._timeouts.setdefault(name, len(self.unwritten))
+
+    @property
+    def has_unwritten_timeouts(self) -> bool:
+        return bool(self._timeouts)
+
+    async def withdraw_timeouts(self) -> bool:
+        """Read the inbox. If it has a new signal whose timeout is unwritten, drop that and all later entries."""
+        known = {signal.id for signal in self.unread_signals()}
+        await self.read_inbox()
+        names = {signal.name for signal in self.unread_signals() if signal.id not in known} & self._timeouts.keys()
+        for _ in range(min(map(self._timeouts.__getitem__, names), default=len(self.unwritten)), len(self.unwritten)):
+            self.unwritten.pop()
+        return bool(names)
+
     def ordered(self, entry: Entry) -> Entry:
         """The entry as the next outcome that workflow code sees."""
         return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.start_stamp), rules=self.rules)
 
     def remember(self, entry: Entry) -> None:
         if (old := self.entries.get(entry.position)) is not None:
-            self._bytes -= len(old.value or b"")
+            self._bytes -= len(old.value or b"") + len(old.validated)
         self.entries[entry.position] = entry
         self._order = max(self._order, entry.order)
-        self._bytes += len(entry.value or b"")
+        self._bytes += len(entry.value or b"") + len(entry.validated)
 
     def add(self, entry: Entry, together: Plan | None = None) -> None:
         if entry.rules != self.rules:
@@ -161,6 +207,7 @@ class Journal:
             raise CannotContinue(f"the journal exceeds {JOURNAL_BYTES_MAX} bytes: return keys instead of large values")
 
     async def flush(self) -> None:
+        self._timeouts.clear()
         while self.unwritten:
             count, batch = self._batch()
             if not await self.write(batch):
@@ -235,10 +282,9 @@ class Journal:
                 self.cancel = message
             elif message.kind == "child":
                 self.children[message.id] = message
-            elif message.error is not None:
-                self.rejected.add(message)
-            elif message.id not in consumed and message not in self.rejected:
-                self.signals.setdefault(message.name, deque()).append(message)
+            elif message.id not in consumed:
+                marked = replace(message, error=self._rejections.get(message.id, message.error))
+                self.signals.setdefault(message.name, []).append(marked)
         if self._child_bytes > CHILD_BYTES_MAX:  # workflow code must not run on part of the inbox
             raise CannotContinue(
                 f"the results of the run's children exceed {CHILD_BYTES_MAX} bytes: "

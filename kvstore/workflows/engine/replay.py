@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -20,12 +21,12 @@ from msgspec.structs import replace
 
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
-from kvstore.runs.rules import GUARD, rules_of
+from kvstore.runs.rules import GUARD, INPUT, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.engine import wait_for
 from kvstore.workflows.engine.scheduler import Scheduler, Unloaded
 from kvstore.workflows.engine.variables import detach_decimal
-from kvstore.workflows.errors import NonDeterminism, is_deliberate
+from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
 
 STEPS = ("step", "compensation")
@@ -41,7 +42,7 @@ class Call:
     request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
     future: asyncio.Future[Entry]
     after: int  # see Entry
-    read: Callable[[bytes], Any] | None = None  # decodes a signal's value
+    hint: Any = Any  # of a signal's value
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
@@ -80,9 +81,10 @@ class Replay(Scheduler):
     def __init__(self, run: Run, entries: dict[str, Entry], payloads: payload.Payloads = payload.PLAIN) -> None:
         super().__init__()
         self.pending: dict[str, Call] = {}
-        self.issued: deque[Call] = deque()  # the execution consumes this queue and the next two
+        self.issued: deque[Call] = deque()  # the execution consumes this queue and the next three
         self.abandoned: deque[Call] = deque()
         self.decided: deque[tuple[str, bool]] = deque()  # new results of `patched`
+        self.validated: deque[Entry] = deque()  # entries that have gained the outcome of a validation
         self.published: dict[str, tuple[bytes, int]] = {}  # the last new value of each name, and `order` at that time
         self.order = 0  # of the last outcome that the code has seen
         self.interrupted = False  # the code has seen a cancellation or timeout
@@ -155,9 +157,7 @@ class Replay(Scheduler):
         vars(self).pop("_main", None)
         self.error = None
 
-    def call(
-        self, kind: str, name: str, request: Any = None, read: Callable[[bytes], Any] | None = None
-    ) -> asyncio.Future[Entry]:
+    def call(self, kind: str, name: str, request: Any = None, hint: Any = Any) -> asyncio.Future[Entry]:
         future = self.create_future()
         if self.problem is not None or self._unloaded:
             return future
@@ -176,10 +176,24 @@ class Replay(Scheduler):
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future, self.order, read)
+        call = self.pending[position] = Call(position, kind, name, request, future, self.order, hint)
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
+
+    def receive(self, entry: Entry, read: Callable[[bytes], payload.Received]) -> Any:
+        """The entry's value. Invariant: once validators have seen it, every replay rebuilds their outcome instead."""
+        if entry.validated:
+            with suppress(PayloadError):  # the hint has changed, and may still fit the value as it was sent
+                return read(entry.validated).value
+        value, validated = read(entry.value or b"")
+        if validated:
+            self.validated.append(replace(entry, validated=validated))
+        return value
+
+    def receive_input(self, data: bytes, read: Callable[[bytes], payload.Received]) -> Any:
+        entry = self._entries.get(INPUT) or Entry(INPUT, "patch", "", "completed", self._began, self._began)
+        return self.receive(entry, lambda stored: read(stored or data))
 
     def require_rules(self, reason: str) -> None:
         """Call this when the code sees something that it would not see under rules 0, so that a 0.3.0 worker pauses."""

@@ -1,0 +1,72 @@
+"""Decides when a cancellation, a timeout or the failure of another branch reaches workflow code.
+
+Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
+           a step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from kvstore.workflows.engine.attempt import after
+from kvstore.workflows.engine.journal import Journal
+from kvstore.workflows.engine.replay import Call, Replay
+
+STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
+THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
+
+
+class Stop(NamedTuple):
+    time: int
+    kind: str  # cancel, timeout or unwind
+
+
+class Stops:
+    def __init__(self, journal: Journal, replay: Replay, timeout: float | None) -> None:
+        self.grace_end: int | None = None  # set while a stop waits for steps
+        self.cancelled_at: int | None = None  # from then on, running steps see that they are cancelled
+        self._journal = journal
+        self._replay = replay
+        run = journal.run
+        began = max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0)
+        self._time_limit = None if timeout is None else after(began, timeout)
+
+    @property
+    def deadline(self) -> int | None:
+        """When the run times out, if it still can."""
+        entries = self._journal.entries
+        return None if self._replay.returned or "cancel" in entries or "timeout" in entries else self._time_limit
+
+    def due(self) -> Stop | None:
+        """The stop that the code has not seen yet."""
+        journal = self._journal
+        if self._replay.returned:
+            return None if self._replay.unwinding is None else Stop(0, "unwind")
+        if journal.cancel is not None and "cancel" not in journal.entries:
+            return Stop(journal.cancel.sent_at, "cancel")
+        if (deadline := self.deadline) is not None and deadline <= journal.now():
+            return Stop(deadline, "timeout")
+        return None
+
+    def take(self, running: Iterable[Call], *, busy: bool) -> Stop | None:
+        """The stop to deliver now. `busy` is whether steps are running, or must run again first."""
+        if (stop := self.due()) is not None:
+            now = self._journal.now()
+            self.grace_end = self.grace_end or now + STOP_GRACE_MS
+            if self._journal.cancel is not None or (self._time_limit or math.inf) <= now:
+                self.cancelled_at = self.cancelled_at or now
+            if busy and now < (self.steps_end(running) or math.inf):
+                return None
+        self.grace_end = self.cancelled_at = None
+        return stop
+
+    def steps_end(self, running: Iterable[Call]) -> int | None:
+        """When a stop no longer waits for the running steps. A mere failure of another branch waits for threads."""
+        timeouts = [call.request.step.timeout or 0 for call in running if call.request.step.threaded]
+        if not timeouts:
+            return self.grace_end
+        if self.cancelled_at is None:
+            return self._time_limit
+        return max(self.cancelled_at + THREAD_GRACE_MS, after(self.cancelled_at, max(timeouts)))

@@ -1,0 +1,348 @@
+"""A value is validated once, where it enters. The first execution and every replay get that outcome."""
+
+import collections
+import dataclasses
+import enum
+import functools
+import itertools
+import threading
+from dataclasses import dataclass, field
+from datetime import date
+from decimal import Decimal
+from random import Random
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from kvstore.runs import control, envelope, queries, transitions
+from kvstore.workflows import PayloadError, sleep, step, wait_signal, workflow
+from kvstore.workflows.values import payload
+from tests.workflows.driver import driven
+from tests.workflows.test_payload_values import routes, signature
+
+CALLS = itertools.count(1)
+
+
+def to_cents(value):
+    return value * 100
+
+
+def stamped(value):
+    """Like a validator that reads the clock."""
+    return f"{value}@{next(CALLS)}"
+
+
+def fresh_id():
+    return UUID(int=next(CALLS))
+
+
+class Size(enum.Enum):
+    SMALL = 1
+
+
+class Line(pydantic.BaseModel):
+    cents: Annotated[int, pydantic.AfterValidator(to_cents)]
+
+
+class Lines(pydantic.RootModel[Line]):
+    pass
+
+
+def after(hint, function):
+    return Annotated[hint, pydantic.AfterValidator(function)]
+
+
+# The hint, the function that a hook applies, and the value as JSON.
+COMMON_FIELDS = [
+    (int, to_cents, 5),
+    (str, stamped, "a"),
+    (list[int], set, [1, 2]),
+    (str, Decimal, "1.10"),
+    (list[str], lambda items: [*items, "fee"], ["tea"]),
+    (Any, lambda items: {"a": (date(2027, 1, 1), frozenset(items))}, [1]),
+    (int | None, lambda value: value, None),
+]
+MODEL_FIELDS = [
+    (Size, 1),
+    (list[Size] | None, [1]),
+    (pydantic.Base64Bytes, "aGVsbG8="),
+    (list[pydantic.Base64Str], ["aGVsbG8="]),
+    (pydantic.Json, '"[1]"'),
+    (pydantic.Json[list[int]], "[1]"),
+    (pydantic.SecretStr, "secret"),
+    (pydantic.HttpUrl, "https://example.com/"),
+    (pydantic.FutureDate, "2999-01-01"),
+    (Line, {"cents": 1}),
+    (Lines, {"cents": 1}),
+    (collections.deque[Line], [{"cents": 1}]),
+    (collections.OrderedDict[str, Line], {"a": {"cents": 1}}),
+    (after(list[Line], tuple), [{"cents": 1}]),
+    (dict[str, Line | int], {"a": {"cents": 1}, "b": 2}),
+]
+
+
+def generate(rng, depth=0):
+    """A class, JSON for it, and a function that creates an instance."""
+    family = rng.choice(["model", "model", "pydantic dataclass", "dataclass", "attrs"])
+    chosen = {f"f{at}": one for at, one in enumerate(rng.sample(COMMON_FIELDS, rng.randint(1, 3)))}
+    inner = generate(rng, depth + 1) if depth < 2 and rng.random() < 0.5 else None
+    name = f"Class{rng.getrandbits(32)}"
+    if family in ("dataclass", "attrs"):
+        return plain_class(name, family, chosen, inner)
+    declared = {key: (after(hint, function), data) for key, (hint, function, data) in chosen.items()}
+    declared |= {f"m{at}": one for at, one in enumerate(rng.sample(MODEL_FIELDS, rng.randint(0, 3)))}
+    aliases = {key: key.upper() if rng.random() < 0.3 else None for key in declared}
+    data = {aliases[key] or key: one for key, (_, one) in declared.items()}
+    body = {key: pydantic.Field(alias=alias) for key, alias in aliases.items()}
+    annotations = {key: hint for key, (hint, _) in declared.items()}
+    if inner and hasattr(inner[0], "__pydantic_validator__"):
+        annotations["inner"], body["inner"], data["inner"] = list[inner[0]], pydantic.Field(), [inner[1]]
+    annotations |= {"id": UUID, "unchecked": int}
+    body |= {"id": pydantic.Field(default_factory=fresh_id), "unchecked": None}
+    config = pydantic.ConfigDict(use_enum_values=rng.random() < 0.5)
+    if family == "model":
+        config["frozen"] = rng.random() < 0.5
+        if rng.random() < 0.5:
+            annotations["_size"] = Size
+            body |= {"_token": pydantic.PrivateAttr(default_factory=fresh_id), "_size": Size.SMALL}
+        kind = type(name, (pydantic.BaseModel,), body | {"__annotations__": annotations, "model_config": config})
+    else:
+        kind = pydantic.dataclasses.dataclass(type(name, (), body | {"__annotations__": annotations}), config=config)
+    return kind, data, lambda: pydantic.TypeAdapter(kind).validate_python(data)
+
+
+def plain_class(name, family, chosen, inner):
+    def hook(self):
+        for key, (_, function, _) in chosen.items():
+            setattr(self, key, function(getattr(self, key)))
+        self.derived = (next(CALLS), "not a field")
+
+    declared = {key: hint for key, (hint, _, _) in chosen.items()} | ({"inner": inner[0] | None} if inner else {})
+    given = {key: data for key, (_, _, data) in chosen.items()}
+    if family == "dataclass":
+        fields = [*declared.items(), ("id", UUID, field(default_factory=fresh_id))]
+        kind = dataclasses.make_dataclass(name, fields, namespace={"__post_init__": hook})
+    else:
+        body = {"__annotations__": declared | {"id": UUID}, "id": attrs.Factory(fresh_id), "__attrs_post_init__": hook}
+        kind = attrs.define(type(name, (), body), slots=False)
+    data = given | ({"inner": inner[1]} if inner else {})
+    return kind, data, lambda: kind(**given, **({"inner": inner[2]()} if inner else {}))
+
+
+def state(value):
+    """Unlike `==`, it covers classes and the attributes of dataclasses."""
+    if isinstance(value, pydantic.BaseModel):
+        return type(value), state(vars(value)), value.__pydantic_private__, value.model_fields_set
+    if dataclasses.is_dataclass(value) or attrs.has(type(value)):
+        return type(value), state(vars(value))
+    if isinstance(value, dict):
+        return type(value), {key: state(one) for key, one in value.items()}
+    return type(value), list(map(state, value)) if isinstance(value, list | tuple | collections.deque) else value
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_an_instance_arrives_equal_and_runs_no_validator(seed):
+    kind, _, create = generate(Random(seed))
+    value = create()
+    before = next(CALLS)
+    for arrived in routes(value, kind):
+        assert state(arrived) == state(value)
+    assert next(CALLS) == before + 1
+
+
+def every_route(kind, data, create, seen):
+    """A workflow that receives JSON and instances in every way, and records them in each execution."""
+
+    @step
+    async def as_json() -> kind:
+        return data
+
+    @step
+    async def as_instance() -> kind:
+        return create()
+
+    @workflow
+    async def flow(argument: kind, absent: kind | None):
+        values = [argument, await as_json(), await as_instance(), await wait_signal("s", type=kind)]
+        seen.append(state(values))
+        await sleep(60)
+
+    return flow
+
+
+@driven
+async def test_every_replay_sees_what_the_first_execution_saw(driver):
+    for seed in range(60, 90):
+        kind, data, create = generate(Random(seed))
+        flow = every_route(kind, data, create, seen := [])
+        await driver.signal(run_id := await driver.start(flow, data, None), "s", data)
+        await driver.execute(run_id, flow, timers=False)
+        before = next(CALLS)
+        assert (await driver.execute(run_id, flow)).status == "completed", seed
+        assert (len(seen), seen[1], next(CALLS)) == (2, seen[0], before + 1), seed
+
+
+class Order(pydantic.BaseModel):
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
+@driven
+async def test_no_step_sees_a_value_that_a_crash_can_change(driver):
+    @step
+    async def use(order_id):
+        used.add(order_id)
+
+    @workflow
+    async def flow(order: Order):
+        await use(order.id)
+        await sleep(60)
+        await use(order.id)
+
+    for _ in driver.faults():
+        used = set()
+        run_id = await driver.start(flow, {})
+        assert (await driver.execute(run_id, flow)).status == "completed"
+        assert len(used) == 1
+    detail = await queries.describe(driver.kv, run_id)
+    assert (detail.input, [entry.kind for entry in detail.timeline]) == ([{}], ["step", "sleep", "step"])
+
+
+@driven
+async def test_a_field_that_a_deployment_adds_gets_its_default_once(driver):
+    def deployed(**fields):
+        kind = pydantic.create_model("Order", item=(str, ...), **fields)
+
+        @workflow
+        async def flow(order: kind):
+            seen.append(getattr(order, "id", None))
+            for _ in range(2):
+                await sleep(60)
+
+        return flow, kind
+
+    seen, (old, kind), (new, _) = [], deployed(), deployed(id=(UUID, pydantic.Field(default_factory=uuid4)))
+    run = transitions.new_run("a", "flow", nonce="n", now=driver.now())
+    await control.start(driver.kv, run, old.signature.encode_arguments([kind(item="tea")]))
+    await driver.execute("a", old, timers=False)
+    await driver.execute("a", new)
+    assert seen == [None, seen[1], seen[1]]
+    assert isinstance(seen[1], UUID)
+
+
+class Node(pydantic.BaseModel):
+    _tree: "Tree | None" = None
+
+
+class Tree(pydantic.BaseModel):
+    cents: after(int, to_cents)
+    nodes: list[Node]
+
+    def model_post_init(self, _):
+        for node in self.nodes:
+            node._tree = self
+
+
+class Guarded(pydantic.BaseModel):
+    cents: after(int, to_cents)
+    lines: list[Line]
+    _lock: Any = pydantic.PrivateAttr(default_factory=threading.Lock)
+    _first: Line
+    _note: str = ""
+
+    @pydantic.model_validator(mode="after")
+    def index(self):
+        self._first = self.lines[0]
+        return self
+
+    @functools.cached_property
+    def cache(self):
+        return threading.Lock()
+
+
+@dataclass
+class Basket:
+    items: list[str]
+
+    def __post_init__(self):
+        self.items.append("fee")
+        self.lock = threading.Lock()
+
+
+def test_attributes_that_cannot_be_stored_are_made_again():
+    sent = Guarded(cents=5, lines=[{"cents": 1}])
+    sent._note, _ = "changed", sent.cache
+    for one in routes(sent, Guarded):
+        assert (one.cents, one.lines, one._note, one._lock.locked()) == (500, sent.lines, "changed", False)
+        assert one._first is one.lines[0]
+    for one in routes(Tree(cents=5, nodes=[{}]), Tree):
+        assert one.cents == 500
+        assert one.nodes[0]._tree is one
+    assert [(one.items, one.lock.locked()) for one in routes(Basket([]), Basket)] == [(["fee"], False)] * 4
+
+
+def test_large_attributes_are_not_stored():
+    sent = Guarded(cents=5, lines=[{"cents": 1}])
+    sent._note = "x" * 1_000_000
+    assert len(payload.encode(sent)) < 1_000
+
+
+class Point:
+    def __init__(self, text):
+        self.x = int(text)
+
+
+class Drawing(pydantic.BaseModel):
+    cents: after(int, to_cents)
+    point: Annotated[Point, pydantic.PlainValidator(Point), pydantic.PlainSerializer(lambda point: str(point.x))]
+
+
+class Price(msgspec.Struct, frozen=True):
+    cents: int
+
+    def __post_init__(self):
+        msgspec.structs.force_setattr(self, "cents", self.cents * 100)
+
+
+def test_a_field_that_only_its_model_can_read_does_not_affect_the_others():
+    assert [(one.cents, one.point.x) for one in routes(Drawing(cents=5, point="3"), Drawing)] == [(500, 3)] * 4
+
+
+def test_the_hook_of_a_struct_changes_it_once():
+    assert [one.cents for one in routes(Price(5), Price)] == [500] * 4
+
+
+def test_a_model_does_not_drop_the_fields_of_a_subclass():
+    class Special(Line):
+        reason: str
+
+    holder = pydantic.create_model("Holder", line=(Line, ...))
+    with pytest.raises(PayloadError, match="Special would lose `reason`"):
+        signature(holder).encode_arguments([holder(line=Special(cents=1, reason="a"))])
+
+
+def test_a_model_that_0_4_stored_is_read_as_it_was():
+    class Private(Line):
+        _cache: dict = pydantic.PrivateAttr(default_factory=dict)
+
+    def stored(*classes):
+        return envelope.join(msgspec.msgpack.encode({"cents": 500}), envelope.pack({0: envelope.Note(classes)}))
+
+    assert payload.decode(stored("Line"), Line).cents == 500
+    assert payload.decode(stored("Private", "Line"), Private).cents == 50_000
+
+
+def test_damaged_notes_are_read_or_refused():
+    rng, refused = Random(1), 0
+    samples = [(payload.encode(create()), kind) for kind, _, create in (generate(rng) for _ in range(10))]
+    for _ in range(2_000):
+        data, kind = rng.choice(samples)
+        at = rng.randrange(2, len(data))
+        try:
+            payload.decode(data[:at] + rng.randbytes(1) + data[at + 1 :], kind)
+        except PayloadError:
+            refused += 1
+    assert 0 < refused < 2_000
