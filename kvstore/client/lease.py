@@ -6,6 +6,7 @@ Invariant: only the process that opened a lease renews or revokes it.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
@@ -69,6 +70,13 @@ class Lease:
                 self._renewer.add(self._holding)
                 return self
         raise Unavailable(f"the store responds too slowly to keep a lease of {self.ttl:g} s alive: use a longer TTL")
+
+    def count_renewals(self, age: Callable[[], float]) -> None:
+        """Let renewals by another process postpone `lost`.
+
+        `age` returns the seconds since that process sent its last successful renewal. Any thread may call it.
+        """
+        self._held().age_elsewhere = age
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Wait until the lease is lost, or for `timeout` seconds, and return `lost`."""

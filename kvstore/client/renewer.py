@@ -36,6 +36,7 @@ class Holding:
         self.id = lease
         self.ttl = ttl
         self.sent = sent  # of the latest acknowledged grant or renewal
+        self.age_elsewhere: Callable[[], float] | None = None  # see `Lease.count_renewals`
         self.step: float = 2.0 ** math.floor(math.log2(ttl / GRID_STEPS))
         self.due = 0.0
         self.request: asyncio.Future[Any] | None = None
@@ -49,7 +50,8 @@ class Holding:
 
     @property
     def expires(self) -> float:
-        return self.on_grid(self.sent + self.ttl * TRUSTED)
+        sent = self.sent if self.age_elsewhere is None else max(self.sent, self._clock() - self.age_elsewhere())
+        return self.on_grid(sent + self.ttl * TRUSTED)
 
     @property
     def remaining(self) -> float:
@@ -140,7 +142,7 @@ class Renewer:
         if holding.lost or result == 0:
             self.drop(holding.id)
         elif type(result) is int:
-            holding.sent = sent
+            holding.sent = max(holding.sent, sent)
             self._schedule(holding, sent + holding.ttl * RENEW_AFTER)
         else:
             self._schedule(holding, self._clock() + holding.step)

@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from kvstore.client import Client, KVError
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.django_connections import recycled_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.tasks import first, spawn, stop
 
@@ -222,7 +223,8 @@ class _Slots:
 async def _in_thread(threads: Executor, handler: Handler, message: Message) -> object:
     def call() -> object:
         try:
-            return handler(message)
+            with recycled_connections():
+                return handler(message)
         except (StopIteration, KeyboardInterrupt, GeneratorExit) as error:  # these cannot pass through a task
             raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 

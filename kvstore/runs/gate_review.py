@@ -8,13 +8,13 @@ Invariant: a start counts from its reservation until one period after a review s
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from kvstore.operations import Compare, Delete, Item, Put, TxnOperation
-from kvstore.runs.gates import USED, Gate, GateState
+from kvstore.runs.gates import USED, Gate, GateState, holder_priority
 from kvstore.runs.records import Limit, Run, encode, try_decode
 from kvstore.runs.transitions import Plan, Stored, move, with_status
 
@@ -22,6 +22,11 @@ WAITERS_MAX = 32  # like the next one, per review
 USED_STARTS_MAX = 200
 RESERVATIONS_MAX = 500
 HISTORY_MAX = 200  # entries of GateState.starts
+# Some reasons to wait end without a reminder. The gate is then reviewed again once the waiter's age has doubled.
+ORDER_RECHECK_MS = 20  # at the earliest, like the next two
+HOLDER_RECHECK_MS = 1_000
+DEADLOCK_RECHECK_MS = 5_000
+RECHECK_MS_MAX = 3_600_000
 
 
 class Contents(NamedTuple):
@@ -38,10 +43,24 @@ class Review:
     """Condition 0 of `plan` is the gate's state, and condition N the record of `passed[N - 1]`.
 
     With `backlog`, runs that pass keep their time of arrival, so that they do not queue behind later runs for a worker.
+    `in_order` returns whether all earlier runs of a waiter's priority have reached their gates.
     """
 
-    def __init__(self, gate: Gate, contents: Contents, limits: Mapping[int, Limit], now: int, backlog: bool) -> None:
+    def __init__(
+        self,
+        gate: Gate,
+        contents: Contents,
+        limits: Mapping[int, Limit],
+        now: int,
+        backlog: bool,
+        in_order: Callable[[Run], bool] = lambda _: True,
+    ) -> None:
         self.passed: list[tuple[Item, Run]] = []
+        self.early: Run | None = None  # the first waiter, if only `in_order` holds it back
+        self.blocked: Run | None = None  # the first waiter, if it needs a slot
+        self.outranked: list[Item] = []  # the slots whose holders have a lower priority than that one
+        self.may_deadlock = False  # a child may be among those that need a slot
+        self._in_order = in_order
         self._gate = gate
         self._contents = contents
         self._limits = limits
@@ -64,7 +83,7 @@ class Review:
         unfinished = self._admit(plan) or len(self._used) == USED_STARTS_MAX
         new = GateState(self._starts, self._period, self._now if unfinished else self._timer)
         writes: dict[bytes, bytes | None] = dict.fromkeys([*reminders, *self._used])
-        if not (self._slots or self._reserved or new.starts or unfinished):
+        if not (self._slots or self._reserved or new.starts or new.timer):
             writes |= {gate.state: None} if state else {}
         elif self.passed or self._used or new != self._old:
             writes[gate.state] = encode(new)
@@ -87,11 +106,31 @@ class Review:
                 continue
             limit = self._limits.get(run.ticket.version)
             if limit is not None and not self._allows(limit):
+                if 0 < limit.concurrency <= self._slots:
+                    self._block(run)
+                return False
+            if limit is not None and not self._in_order(run):
+                self.early = run
+                self._recheck(run, ORDER_RECHECK_MS, DEADLOCK_RECHECK_MS)
                 return False
             plan.conditions.append(Stored(run, item.value).unchanged())
             plan.then.extend(self._let_pass(run, limit, self._now - len(waiters) + 1 + index))
             self.passed.append((item, run))
         return self._contents.more or len(waiters) < len(self._contents.waiters)
+
+    def _block(self, first: Run) -> None:
+        contents, self.blocked = self._contents, first
+        self.outranked = [slot for slot in contents.slots if holder_priority(slot) < first.priority]
+        waiters = (try_decode(Run, item.value) for item in contents.waiters)
+        self.may_deadlock = contents.more or any(run and run.parent for run in waiters)
+        if self.outranked:  # a holder can be given the priority only while it is not running
+            self._recheck(first, HOLDER_RECHECK_MS, DEADLOCK_RECHECK_MS)
+        if self.may_deadlock:
+            self._recheck(first, DEADLOCK_RECHECK_MS, RECHECK_MS_MAX)
+
+    def _recheck(self, waiter: Run, earliest: int, latest: int) -> None:
+        time = self._now + min(max(self._now - waiter.updated_at, earliest), latest)
+        self._timer = min(one for one in (time, self._timer, self._old.timer) if one is not None and one > self._now)
 
     def _allows(self, limit: Limit) -> bool:
         if limit.concurrency and self._slots >= limit.concurrency:

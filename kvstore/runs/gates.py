@@ -1,7 +1,7 @@
 """The keys by which concurrency and rate limits hold. There is one gate for each workflow name and limit key in use.
 
 workflows/PP/limit/NAME/GATE/gate            GateState
-workflows/PP/limit/NAME/GATE/slot/ID         empty; the run holds a slot
+workflows/PP/limit/NAME/GATE/slot/ID         the run holds a slot; its priority in decimal, or empty for 0
 workflows/PP/limit/NAME/GATE/start/ID/TAG    empty while a start is reserved for a run, and USED once it was claimed
 workflows/PP/limit/NAME/GATE/wait/PLACE/ID   a copy of the waiting Run; PLACE sorts by priority, then by arrival
 workflows/PP/gate/TIME/GATE.TAG.NAME         empty; a reminder to review the gate at TIME
@@ -22,7 +22,7 @@ import zlib
 
 import msgspec
 
-from kvstore.operations import Delete, Put, TxnOperation
+from kvstore.operations import Delete, Item, Put, TxnOperation
 from kvstore.runs import keys
 from kvstore.runs.records import Limit, Record, Run, Time, encode
 
@@ -34,7 +34,7 @@ _REMINDER = re.compile(r"([0-9a-f]{32})\.\w+\.(.+)", re.DOTALL)
 
 
 class GateState(Record, frozen=True):
-    """Exists while the gate has slots or recent starts."""
+    """Exists while the gate has slots, recent starts or a timer."""
 
     starts: list[tuple[Time, int]] = msgspec.field(default_factory=list)  # how many runs had by each time
     period: int = 0  # how long starts are remembered
@@ -90,10 +90,27 @@ def keys_at_gate(run: Run | None) -> dict[bytes, bytes]:
     if ticket.state == "waiting":
         place = keys.rank(run.priority) + keys.stamp(ticket.arrived_at) + b"%019d" % ticket.revision
         return {gate.waiters + place + b"/" + run_id: encode(run)}
-    values = {gate.slots + run_id: b"", keys.RunKeys(run.id).slot: gate.slots + run_id}
+    values = {
+        gate.slots + run_id: b"%d" % run.priority if run.priority else b"",
+        keys.RunKeys(run.id).slot: gate.slots + run_id,
+    }
     if ticket.state == "reserved":
         values[_start_key(run)] = b""
     return values
+
+
+def needs_gate(run: Run) -> bool:
+    """Whether a due run must queue for its workflow's limits.
+
+    Invariant: a run that has begun is never held by a limit that it did not begin under.
+    """
+    if run.ticket is not None:
+        return run.ticket.state == "continued"
+    return not run.claims or (run.retried_at == run.updated_at and not run.resumed)
+
+
+def holder_priority(slot: Item) -> int:
+    return int(slot.value) if re.fullmatch(rb"-?\d{1,7}", slot.value) else 0
 
 
 def move_ticket(old: Run | None, new: Run | None) -> list[TxnOperation]:

@@ -148,6 +148,7 @@ class RunKeys:
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
         self.children = self.inbox + b"child/"
+        self.sent_signals = self.inbox + b"signal/"
         self.input = prefix + b"input"
         self.journal = prefix + b"journal/"
         self.leftovers = prefix + b"leftovers"
@@ -167,7 +168,7 @@ class RunKeys:
         return self.heartbeats + escape(position, "journal position", POSITION_BYTES_MAX)
 
     def signal(self, signal_id: str) -> bytes:
-        return self.inbox + b"signal/" + escape(signal_id, "signal id")
+        return self.sent_signals + escape(signal_id, "signal id")
 
     def child(self, position: str) -> bytes:
         return self.children + escape(position, "journal position", POSITION_BYTES_MAX)

@@ -104,6 +104,8 @@ class Run(Record, frozen=True):
     timeout_from: Time | None = None  # the end of the delay, or of the wait for a limit. Fixed once the code has run
     ticket: Ticket | None = None  # while an unfinished run is subject to a limit
     result_notes: bytes = b""  # see envelope.py
+    origin: tuple[str, ...] = ()  # if it was started through a method that has no `name=`: the class, and its bases
+    resumed: bool = False  # the last retry continued a paused run, and did not begin a finished one again
 
 
 class Entry(Record, frozen=True):
@@ -176,6 +178,7 @@ class WorkerInfo(Record, frozen=True):
     started_at: Time = 0
     concurrency: int = 0
     limits: dict[str, dict[int, Limit]] = {}  # by workflow and version
+    origins: dict[str, tuple[str, ...]] = {}  # by workflow: see Run
 
 
 R = TypeVar("R", bound=Record)

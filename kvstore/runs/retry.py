@@ -29,7 +29,8 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     """The transactions to commit, in order. Raises RunConflict."""
     run, keys = stored.run, RunKeys(stored.run.id)
     pending = with_status(run, "pending", now, due_at=now, retries=run.retries + 1, retried_at=now, crashes=0)
-    last = Plan([], move(run, pending))
+    resumed = run.status == "paused" and not run.waiting_for  # one that was paused at a gate returns there
+    last = Plan([], move(run, replace(pending, resumed=resumed)))
     guard = Plan([stored.unchanged()], [])
     if run.status == "paused" and not (run.error and run.error.position):  # only `on_error="pause"` sets a position
         return [guard | last]

@@ -15,18 +15,17 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from kvstore.client import Client, Item
-from kvstore.runs import queries, store
+from kvstore.runs import gates, queries, store
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import FINISHED, Failure, Run, decode
 from kvstore.runs.rules import RULES
 from kvstore.runs.views import RunInfo
-from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
-from kvstore.workflows.dispatching.runner import Catalog
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import Replay
-from kvstore.workflows.errors import UnreadableRecord, WorkflowError
+from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.supervision.watchdog import RunStuck
@@ -37,7 +36,7 @@ READS_MAX = 3
 STUCK_MAX = 3  # runs of one version, each of which takes seconds
 _ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
 
-Kind = Literal["pause", "fail", "missing"]
+Kind = Literal["pause", "fail", "missing", "reject"]
 Finding = tuple[Kind, str]
 
 
@@ -45,7 +44,7 @@ Finding = tuple[Kind, str]
 class RunProblem:
     id: str
     name: str
-    kind: Kind  # the run would pause, it would fail, or its workflow or version is missing
+    kind: Kind  # the run would pause, fail or reject an unread signal, or its workflow or version is missing
     reason: str
 
 
@@ -77,9 +76,7 @@ async def _report(
     kv: Client, checker: _Checker, catalog: Catalog, on_problem: Callable[[RunProblem], object] | None
 ) -> CheckReport:
     report = CheckReport()
-    # A worker that serves some of these workflows is probably the one being replaced.
-    served = (worker.workflows for worker in (await queries.workers(kv)).values())
-    replaced = {name for names in served if any(name in catalog for name in names) for name in names}
+    replaced = _replaced(catalog, [set(worker.workflows) for worker in (await queries.workers(kv)).values()])
     async for run in _unfinished(kv):
         finding: Finding | None
         if run.name in catalog:
@@ -99,6 +96,13 @@ async def _report(
             if on_problem is not None:
                 on_problem(problem)
     return report
+
+
+def _replaced(catalog: Catalog, workers: list[set[str]]) -> set[str]:
+    """The workflows of the workers that are most like this one. Other services may share a library's with it."""
+    likeness = [len(names & catalog.keys()) / len(names | catalog.keys()) for names in workers]
+    best = max(likeness, default=0)
+    return {name for names, one in zip(workers, likeness, strict=True) if one == best > 0 for name in names}
 
 
 async def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
@@ -137,12 +141,14 @@ class _Checker:
 
     async def _examine(self, keys: RunKeys, items: list[Item]) -> Finding | None:
         run = next((decode(Run, item.value) for item in items if item.key == keys.record), None)
-        if run is None or run.status in FINISHED or not (versions := self._settings.catalog.get(run.name)):
+        if run is None or run.status in FINISHED or run.name not in self._settings.catalog:
             return None
-        if (workflow := versions.get(max(versions) if run.version is None else run.version)) is None:
+        if (workflow := served(self._settings.catalog, run)) is None:
             return "missing", f"version {run.version} of workflow {run.name!r} is not defined"
         if self._stuck[workflow] >= STUCK_MAX:
             return "pause", f"presumably: it was not replayed, because this code got stuck in {STUCK_MAX} other runs"
+        if any(item.key == keys.signals for item in items):
+            items = [*items, *[item async for item in store.scan(self._kv, keys.sent_signals)]]
         loop = asyncio.get_running_loop()
         done: asyncio.Future[Finding | None] = loop.create_future()
 
@@ -162,12 +168,19 @@ class _Checker:
         replay = _Rehearsal(run, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
         if replay.rules > RULES:
             return "pause", "the run needs a newer release"
+        if gates.needs_gate(run):
+            try:
+                workflow.gate(contents.input or b"", payloads)
+            except Exception as error:
+                return "pause", f"its limit_key fails: {type(error).__name__}: {Failure.of(error).message}"
         replay.pauses_on_error = workflow.on_error == "pause"
         # The watchdog writes only after a lease is lost, and this journal has none to lose.
         replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
         try:
             replay.start(functools.partial(workflow.execute, contents.input or b""))
-            if replay.error is None or any(one.kind in _ENDINGS for one in entries.values()):
+            if replay.error is None:
+                return _rejection(replay, contents)
+            if any(one.kind in _ENDINGS for one in entries.values()):
                 return None
             if replay.is_journalled(replay.error):
                 return None  # the call failed under the code that is deployed
@@ -175,3 +188,21 @@ class _Checker:
             return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
         finally:
             replay.discard()
+
+
+def _rejection(replay: Replay, contents: store.Contents) -> Finding | None:
+    """Only the waits that the run has reached are known. Signals that are already rejected are no new problem."""
+    consumed = {entry.ref for entry in contents.journal.values() if entry.kind == "signal"}
+    for signal in contents.inbox if replay.rules else ():
+        hints = [call.hint for call in replay.pending.values() if (call.kind, call.name) == ("signal", signal.name)]
+        if signal.id in consumed or signal.error is not None or signal.value is None:
+            continue
+        problems = []
+        for hint in hints:
+            try:
+                replay.payloads.decode(signal.value, hint, f"signal {signal.name!r}")
+            except PayloadError as error:
+                problems.append(str(error))
+        if problems and len(problems) == len(hints):
+            return "reject", problems[0]
+    return None

@@ -17,8 +17,6 @@ from kvstore.workflows.values.payload import PLAIN, Payloads
 class Progress:
     """The part of a context that changes during an attempt. This base class has no worker, and stores nothing."""
 
-    held = False  # the worker is making the step's thread wait, so its silence does not count
-
     def __init__(self, details: Any = None, *, cancelled: bool = False) -> None:
         self._details = details
         self._cancelled = cancelled

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from types import MethodType
 from typing import (
@@ -27,16 +27,16 @@ from typing import (
 from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import TIME_MAX
-from kvstore.runs.records import Entry
+from kvstore.runs.records import Entry, Run
 from kvstore.workflows import methods, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
-from kvstore.workflows.flow import Flow, LimitKey, RateLimit
+from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest
 from kvstore.workflows.values import failures
 from kvstore.workflows.values.copies import copy_arguments
-from kvstore.workflows.values.payload import Signature
+from kvstore.workflows.values.payload import Payloads, Signature
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -130,6 +130,7 @@ class Workflow(_Definition, Generic[P, R]):
         retention: Duration | None = RETENTION,
         cron: str | None = None,
         timezone: str = "UTC",
+        overlap: Literal["allow", "skip"] = "allow",
         on_error: Literal["fail", "pause"] = "fail",
         concurrency: int | None = None,
         rate_limit: RateLimit | None = None,
@@ -140,11 +141,17 @@ class Workflow(_Definition, Generic[P, R]):
             raise TypeError(f"{self._label} must be defined with `async def`")
         if cron is not None:
             Schedule(cron, timezone)
+        self.origin = methods.origin_of(self.function, getattr(self.function, "__self__", None)) if name is None else ()
         self.version = _count(version, "version")
         self.timeout = None if timeout is None else _period(timeout, "timeout")
         self.retention = None if retention is None else _period(retention, "retention", zero=True)
         self.cron = cron
         self.timezone = timezone
+        if overlap not in ("allow", "skip"):
+            raise ValueError(f'overlap must be "allow" or "skip", not {overlap!r:.60}')
+        if overlap == "skip" and cron is None:
+            raise ValueError("overlap has no effect without cron: use concurrency to limit other runs")
+        self.overlap = overlap
         if on_error not in ("fail", "pause"):
             raise ValueError(f'on_error must be "fail" or "pause", not {on_error!r:.60}')
         self.on_error = on_error
@@ -152,6 +159,12 @@ class Workflow(_Definition, Generic[P, R]):
         if (concurrency, rate_limit, limit_key) != (None, None, None):
             called = MethodType(self.function, self) if self.receiver else self.function
             self.flow = Flow(called, concurrency, rate_limit, limit_key)
+
+    def bound_to(self, instance: object, owner: type | None = None) -> Self:
+        bound = super().bound_to(instance, owner)
+        if bound is not self and self.origin:
+            bound.origin = methods.origin_of(self.function, cast(MethodType, bound.function).__self__)
+        return bound
 
     @overload
     def __get__(  # type: ignore[misc]  # only as a Callable does mypy match the first parameter
@@ -167,24 +180,41 @@ class Workflow(_Definition, Generic[P, R]):
         return self.bound_to(instance, owner)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        _, rest = self.bound_to_first(args)  # the child runs on the instance that its worker was given
+        bound, rest = self.bound_to_first(args)  # the child runs on the instance that its worker was given
         replay = running(self._label, ": start a run with Workflows(kv).start()")
         arguments = self.signature.encode_arguments(rest, kwargs, replay.payloads)
-        entry = await replay.call("child", self.name, (self.version, arguments))
+        entry = await replay.call("child", self.name, (self.version, arguments, bound.origin))
         if entry.status != "completed":
             raise replay.raised(
                 (RunFailed if entry.status == "failed" else RunCancelled)(entry.ref, entry.error), entry
             )
         return cast(R, self._result(replay, entry))
 
+    def gate(self, arguments: bytes, payloads: Payloads) -> str:
+        """The gate of a run with this stored input. Raises whatever `limit_key` raises."""
+        if self.flow is None or self.flow.key is None:
+            return digest(None)
+        return self.flow.gate(*self.signature.decode_arguments(arguments, payloads))
+
     async def execute(self, arguments: bytes) -> bytes:
         """Call the function with a run's stored input, and encode its result."""
         replay = running(self._label)
+        if problem := methods.clash(self.name, self.origin, replay.origin):
+            replay.refuse(f"the run was started for another class. {problem}. Then retry the run")
         replay.signature = self.signature
         args, kwargs = replay.receive_input(
             arguments, lambda data: self.signature.receive_arguments(data, replay.payloads)
         )
         return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
+
+
+Catalog = Mapping[str, Mapping[int, Workflow[..., Any]]]  # a worker's workflows, by name and version
+
+
+def served(catalog: Catalog, run: Run) -> Workflow[..., Any] | None:
+    """The definition that would execute the run."""
+    versions = catalog.get(run.name, {})
+    return versions.get(max(versions, default=0) if run.version is None else run.version)
 
 
 class Step(_Definition, Generic[P, R]):
@@ -265,6 +295,7 @@ class WorkflowOptions(TypedDict, total=False):
     retention: Duration | None
     cron: str | None
     timezone: str
+    overlap: Literal["allow", "skip"]
     on_error: Literal["fail", "pause"]
     concurrency: int | None
     rate_limit: RateLimit | None
@@ -308,7 +339,8 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
     """Define a workflow: a deterministic `async def` that leaves all I/O to steps.
 
     A run keeps the `version` that it started with. `timeout` counts from its start, and `retention` (7 days by default;
-    None keeps the run) from its end. `cron` starts runs on a schedule, in `timezone`.
+    None keeps the run) from its end. `cron` starts runs on a schedule, in `timezone`. With
+    `overlap="skip"`, a tick starts none while the schedule's previous run is unfinished.
 
     With `on_error="pause"`, an unhandled exception other than FailRun pauses the run instead of rolling it back.
 

@@ -57,6 +57,7 @@ class WorkerMetrics:
         self.recovered = counter("recovered_runs", "Runs taken from dead workers.")
         self.expired = counter("expired_runs", "Finished runs deleted after their retention period.")
         self.cron_runs = counter("cron_runs", "Runs started by cron schedules.")
+        self.cron_skipped = counter("cron_skipped", "Ticks skipped because the schedule's last run was unfinished.")
         self.leases_lost = counter("leases_lost", "Times the worker lost its lease and abandoned its runs.")
         self.stuck_runs = counter("stuck_runs", "Times a run's code or async step blocked the event loop.", "workflow")
         self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")

@@ -14,14 +14,16 @@ from prometheus_client import CollectorRegistry
 from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource, bridged
 from kvstore.recipes.tasks import spawn, stop
+from kvstore.runs import queries
 from kvstore.runs.records import Run
+from kvstore.workflows import hooks, methods
 from kvstore.workflows.check import CheckReport, RunProblem, check_runs
 from kvstore.workflows.client import Ending, Workflows
-from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.definitions import Catalog, Workflow
 from kvstore.workflows.dispatching.cron import Cron
 from kvstore.workflows.dispatching.membership import Membership, Settings
-from kvstore.workflows.dispatching.runner import Catalog
 from kvstore.workflows.engine import step_clients
+from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.hints import Converter
@@ -40,6 +42,9 @@ class Worker(Resource[C]):
     At most `concurrency` runs execute at once; those that only wait do not count. If the worker dies, others take over
     its runs after `lease_ttl` seconds. Leaving the block gives the steps in progress `shutdown_timeout` seconds to
     finish, and releases the runs. A cancellation during that time ends the wait.
+
+    `around_step(context)` and `lifespan(worker)` return context managers, plain or async, that surround each attempt
+    of a step and the worker's life. With `debug`, code may block for any time without losing its run.
     """
 
     def __init__(
@@ -52,6 +57,9 @@ class Worker(Resource[C]):
         shutdown_timeout: float = SHUTDOWN_SECONDS,
         converter: Converter | None = None,
         codec: Codec | None = None,
+        around_step: hooks.Hook | None = None,
+        lifespan: hooks.Hook | None = None,
+        debug: bool = False,
     ) -> None:
         super().__init__(kv)
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
@@ -67,9 +75,12 @@ class Worker(Resource[C]):
             for workflow in versions.values():
                 workflow.signature.check_workflow(payloads)
         newest = (versions[max(versions)] for versions in catalog.values())
-        crons = [Cron(workflow, metrics.cron_runs.inc) for workflow in newest if workflow.cron is not None]
+        crons = [Cron(workflow, metrics) for workflow in newest if workflow.cron is not None]
         self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics, payloads=payloads)
         self._shutdown_timeout = shutdown_timeout
+        self._around_step = hooks.checked(around_step, "around_step")
+        self._lifespan = hooks.checked(lifespan, "lifespan")
+        self._debug = debug
         self._membership: Membership | None = None
         self._supervisor: Supervisor | None = None
         self._cleanup: AsyncExitStack | None = None
@@ -111,10 +122,19 @@ class Worker(Resource[C]):
         self._cleanup = cleanup = AsyncExitStack()
         cleanup.enter_context(step_clients.serving(kv, self._kv))
         settings = self._settings
-        self._supervisor = supervisor = Supervisor(settings.concurrency, settings.lease_ttl, settings.metrics)
-        cleanup.callback(supervisor.close)
-        retrier = Retrier(kv, self._settings.metrics.errors.inc)
+        retrier = Retrier(kv, settings.metrics.errors.inc)
         try:
+            await self._refuse_namesakes(kv)
+            if self._lifespan is not None:
+                await cleanup.enter_async_context(hooks.entered_in_task(self._lifespan(self)))
+            self._supervisor = supervisor = Supervisor(
+                settings.concurrency,
+                settings.lease_ttl,
+                settings.metrics,
+                debug=self._debug,
+                around_step=self._around_step,
+            )
+            cleanup.callback(supervisor.close)
             supervisor.start()
             await self._join(kv, supervisor, retrier)
         except BaseException:
@@ -126,6 +146,14 @@ class Worker(Resource[C]):
         cleanup, self._cleanup = self._cleanup, None
         if cleanup is not None:
             await cleanup.aclose()
+
+    async def _refuse_namesakes(self, kv: Client) -> None:
+        """Workers of both classes would claim the runs of each, and pause half of them."""
+        origins = self._settings.origins
+        for peer in (await queries.workers(kv)).values() if origins else ():
+            for name, theirs in peer.origins.items():
+                if problem := methods.clash(name, origins.get(name, ()), theirs):
+                    raise WorkflowError(f"another worker serves a workflow of the same name. {problem}")
 
     async def _join(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
         membership = Membership(kv, self._settings, supervisor, retrier)

@@ -12,6 +12,7 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Run, decode
 from kvstore.workflows import Worker, Workflows, continue_as_new, current, step, wait_signal, workflow
 from kvstore.workflows.dispatching.cron import Cron
+from kvstore.workflows.metrics import WorkerMetrics
 from tests.cli.test_rewind import keyspace as keyspace
 from tests.cli.test_rewind import moment
 
@@ -101,7 +102,7 @@ def test_a_tick_has_its_former_nonce_only_after_a_restore(cluster, keyspace, bac
     def advance(space, hours):
         async def run():
             async with cluster.client(keyspace=space.name) as kv:
-                assert await Cron(hourly, lambda: None).advance(kv, 1, hours * 3_600 + 1)
+                assert await Cron(hourly, WorkerMetrics()).advance(kv, 1, hours * 3_600 + 1)
 
         asyncio.run(run())
         record = space.kv.get(RunKeys(f"hourly@1970-01-01T{hours:02}:00:00Z").record)

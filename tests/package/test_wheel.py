@@ -35,6 +35,24 @@ for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
 DEPRECATIONS_FAIL = (
     "import warnings; warnings.filterwarnings('error', category=DeprecationWarning, module='kvstore|raft')"
 )
+LAZY_ANNOTATIONS = """
+from dataclasses import dataclass
+from kvstore.workflows import step, workflow
+
+@step
+def save(connection: OnlyForTypeCheckers) -> None: ...
+
+@workflow(concurrency=1, limit_key=lambda order: order.item)
+async def fulfil(order: Order, more: list[Order] | None) -> Order | None: ...
+
+@dataclass
+class Order:
+    item: str
+
+sent = (Order("tea"), [Order("milk")])
+assert fulfil.signature.decode_arguments(fulfil.signature.encode_arguments(sent)) == (sent, {})
+assert fulfil.signature.decode_result(fulfil.signature.encode_result(sent[0])) == sent[0]
+"""
 WATCH_AND_LOCK = """
 from kvstore.recipes import Lock
 from kvstore.testing import ThreadedCluster
@@ -122,6 +140,8 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
     need_extra = NEED_EXTRAS if versions == "newest" else ()  # the others install the extras
     subprocess.run([bins / "python", "-c", IMPORT_EVERYTHING, *need_extra], env=environment, check=True)
     assert subprocess.check_output([bins / "python", "-c", WATCH_AND_LOCK], env=environment) == b"value\n"
+    if versions == "newest-python":
+        subprocess.run([bins / "python", "-c", LAZY_ANNOTATIONS], env=environment, check=True)
     assert str(bins.parent) in said, said
     assert said.split()[-1] == __version__
     temporary = tmp_path / "data"

@@ -78,3 +78,38 @@ async def test_failures_that_the_journal_already_has_are_not_new(cluster, kv, ru
         await reach(cluster, runs, await runs.start(held), "paused")
     report = await Worker(kv, [rolling_back, held]).check()
     assert (report.checked, report.problems) == (2, [])
+
+
+@simulated
+async def test_another_service_that_shares_a_workflow_is_not_judged(cluster, kv, runs):
+    @workflow
+    async def ship():
+        await wait_signal("packed")
+
+    async with Worker(kv, [deployed(), job]), Worker(kv, [ship, job]):
+        await runs.start(ship)
+        report = await Worker(kv, [deployed(), job]).check()
+    assert (report.ok, report.unserved) == (True, {"ship": 1})
+
+
+@simulated
+async def test_a_limit_key_is_tried_on_the_runs_that_will_need_it(cluster, kv, runs):
+    async with Worker(kv, [deployed()]):
+        await reach(cluster, runs, await runs.start("order", 1, id="begun"), "waiting")
+    await runs.start("order", 1, id="pending")
+    assert await verdicts(kv, deployed(concurrency=1, limit_key=lambda amount: amount)) == {}
+    assert await verdicts(kv, deployed(concurrency=1, limit_key=lambda amount: amount["a"])) == {"pending": "pause"}
+
+
+@simulated
+async def test_an_unread_signal_that_would_be_rejected_is_reported(cluster, kv, runs):
+    def waiting_for(kind):
+        @workflow
+        async def flow():
+            await wait_signal("go", type=kind)
+
+        return flow
+
+    await runs.signal("a", "go", "text", start=("flow",))
+    assert await verdicts(kv, waiting_for(str)) == {}
+    assert await verdicts(kv, waiting_for(int)) == {"a": "reject"}

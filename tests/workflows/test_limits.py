@@ -345,9 +345,8 @@ async def test_a_burst_causes_few_conflicts_and_workers_see_no_waiters(cluster, 
         await asyncio.sleep(5)
         assert len(log) == 60
         assert metric(one, "claim_conflicts_total") + metric(other, "claim_conflicts_total") < 100
-        for partition in range(keys.PARTITIONS):  # the ranges that workers read
-            end = keys.prefix_end(keys.held_prefix(partition))
-            assert await kv.count(start=b"workflows/%02d/" % partition, end=end) == 0
+        read = [(b"workflows/%02d/" % one, keys.prefix_end(keys.held_prefix(one))) for one in range(keys.PARTITIONS)]
+        assert sum([await kv.count(start=start, end=end) for start, end in read]) == 1  # the gate's timer
         await asyncio.gather(*(runs.signal(run_id, "go") for run_id in ids))
         await all_clean(cluster, kv)
         assert sorted(log) == list(range(150))

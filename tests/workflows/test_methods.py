@@ -8,7 +8,19 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvstore.client import Client, SyncClient
-from kvstore.workflows import RunFailed, Worker, Workflows, compensate, current, publish, step, step_context, workflow
+from kvstore.workflows import (
+    RunFailed,
+    RunPaused,
+    Worker,
+    WorkflowError,
+    Workflows,
+    compensate,
+    current,
+    publish,
+    step,
+    step_context,
+    workflow,
+)
 from tests.workflows.simulated import simulated
 
 
@@ -213,3 +225,51 @@ def test_a_test_sees_heartbeats_and_cancels():
         record.cancel()
         assert export.function(4) == "stopped"
     assert record.heartbeats == [2, 3]
+
+
+class Service:
+    @workflow
+    async def run(self):
+        return type(self).__name__
+
+
+class Billing(Service):
+    pass
+
+
+class Shipping:
+    @workflow
+    async def run(self):
+        return "Shipping"
+
+
+class Packing(Service):
+    pass
+
+
+@simulated
+async def test_a_run_never_executes_a_method_of_an_unrelated_class(cluster, kv, runs):
+    for other in (Shipping(), Packing()):
+        run_id = await runs.start(Billing().run)
+        async with Worker(kv, [other.run]):
+            with pytest.raises(RunPaused, match=r"started for another class.* and Billing\.run both have"):
+                await runs.result(run_id)
+            with pytest.raises(WorkflowError, match="another worker serves a workflow of the same name"):
+                await Worker(kv, [Billing().run]).__aenter__()
+        async with Worker(kv, [Billing().run]):
+            await runs.retry(run_id)
+            assert await runs.result(run_id) == "Billing"
+
+
+@simulated
+async def test_a_base_class_a_name_or_a_stated_name_starts_a_method(cluster, kv, runs):
+    class Renamed:
+        @workflow(name="run")
+        async def run(self):
+            return "Renamed"
+
+    async with Worker(kv, [Billing().run]):
+        for started in (Service.run, Service().run, "run", Renamed.run):
+            assert await runs.result(await runs.start(started)) == "Billing"
+    async with Worker(kv, [Renamed().run]):
+        assert await runs.result(await runs.start(Billing().run)) == "Renamed"

@@ -8,16 +8,17 @@ import signal
 import sys
 import threading
 import time
+from contextlib import asynccontextmanager, suppress
 
+import psutil
 import pytest
 
-from kvstore.testing import ThreadedCluster
-from kvstore.testing.polling import eventually, until
+from kvstore.testing import ProcessCluster, ThreadedCluster
+from kvstore.testing.polling import until
 from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, now, sleep, step, workflow
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.supervision import watchdog
+from kvstore.workflows.supervision import keeper, watchdog
 from kvstore.workflows.supervision.step_threads import StepThreads
-from kvstore.workflows.supervision.turns import TURNS, Seat, Turns
 from tests.workflows.simulated import job, metric
 
 pytestmark = pytest.mark.slow
@@ -61,60 +62,152 @@ async def test_steps_that_wait_all_start_and_steps_that_compute_do_not():
         threads.close()
 
 
-def test_threads_that_begin_to_compute_take_turns():
-    turns, go, done, naps = Turns(), threading.Event(), False, []
-    seats, counts = [Seat() for _ in range(3 * TURNS)], [0] * 3 * TURNS
+def keepers(process=None):
+    return [one for one in (process or psutil.Process()).children() if one.cmdline()[-1:] == [keeper.__file__]]
 
-    def compute(index):
-        go.wait()
-        while not done:
-            counts[index] += 1
 
-    def nap():
-        while not done:
-            naps.append(time.sleep(0.01))
+async def test_a_hundred_steps_that_compute_keep_the_lease_and_their_tracers(tmp_path):
+    together, tracers = threading.Barrier(100, action=lambda: ends.append(time.monotonic() + 3 * 4)), set()
+    ends = []
 
-    work = [(seat, lambda index=index: compute(index)) for index, seat in enumerate(seats)]
-    threads = [threading.Thread(target=turns.run, args=one) for one in (*work, (Seat(), nap))]
-    for thread in threads:
-        thread.start()
-    go.set()
+    def tracer(*_):
+        return None
+
+    @step(retries=0)
+    def compute():
+        sys.settrace(tracer)
+        together.wait()
+        while time.monotonic() < ends[0]:
+            sum(range(1_000))
+        tracers.add(sys.gettrace())
+        sys.settrace(None)
+
+    @workflow
+    async def crunch():
+        await asyncio.gather(*(compute() for _ in range(100)))
+
+    async with (
+        ProcessCluster(tmp_path, 1) as cluster,  # a node in this process would starve too
+        cluster.client(timeout=120) as kv,
+        Worker(kv, [crunch], lease_ttl=4) as worker,
+    ):
+        await worker.runs.result(await worker.runs.start(crunch))
+        assert (metric(worker, "leases_lost_total"), len(ends), tracers) == (0, 1, {tracer})
+        assert len(keepers()) == 1
+    assert not keepers()
+
+
+HELD = """
+import asyncio, os, signal, sys, time
+from kvstore.client import Client
+from kvstore.workflows import Worker, step, workflow
+
+@step
+def plain(kind):
+    print("began", flush=True)
+    if kind == "keeps the GIL":
+        began = time.thread_time()
+        sum(range(1_000_000))
+        sum(range(int(1_000_000 * 9 / (time.thread_time() - began))))
+    while kind == "computes":
+        pass
+
+@step
+async def block():
+    time.sleep(9)
+
+@workflow(name=sys.argv[2])
+async def held(kind):
+    await plain(kind)
+    if kind == "debugger":
+        breakpoint()
+    if kind == "blocks in debug mode":
+        await block()
+
+async def main():
+    async with Client(sys.argv[1], timeout=60) as kv, Worker(kv, [held], lease_ttl=3, debug="mode" in held.name) as one:
+        print(first := one.id, flush=True)
+        await one.runs.result(await one.runs.start(held, held.name))
+        print("kept" if one.id == first else "lost")
+
+asyncio.run(main())
+"""
+
+
+@asynccontextmanager
+async def held_worker(cluster, kind):
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", HELD, cluster.endpoints[0], kind, stdin=pipe, stdout=pipe
+    )
     try:
-        eventually(lambda: turns.round(starved=True) or turns.crowded)
-        held = [index for index, seat in enumerate(seats) if seat.wakeup and not seat.wakeup.is_set()]
-        before, napped = list(counts), len(naps)
-        eventually(lambda: len(naps) > napped + 3)
-        assert held
-        assert [counts[index] for index in held] == [before[index] for index in held]
-        eventually(lambda: turns.round(starved=False) or all(map(int.__gt__, counts, before)))
+        worker_id = (await process.stdout.readline()).strip()
+        assert await process.stdout.readline() == b"began\n"
+        yield process, b"workflows/workers/" + worker_id
     finally:
-        done = True
-        turns.close()
-        for thread in threads:
-            thread.join()
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+@pytest.mark.parametrize("kind", ["keeps the GIL", "debugger", "blocks in debug mode"])
+async def test_the_lease_outlasts_code_that_holds_the_loop_up(cluster, kind):
+    async with held_worker(cluster, kind) as (process, _):
+        if kind == "debugger":
+            await process.stdout.readuntil(b"(Pdb)")
+            await asyncio.sleep(9)
+        assert (await process.communicate(b"continue\n"))[0].split()[-1] == b"kept"
+
+
+@pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL])
+async def test_the_keeper_does_not_keep_a_stopped_or_dead_worker(cluster, number):
+    async def expired():
+        return await kv.get(registration) is None
+
+    async with cluster.client() as kv, held_worker(cluster, "computes") as (process, registration):
+        (child,) = keepers(psutil.Process(process.pid))
+        process.send_signal(number)
+        await until(expired)
+    await until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE)
+
+
+async def test_a_worker_without_an_interpreter_for_the_keeper_says_so(cluster, caplog, monkeypatch):
+    @step
+    def plain():
+        return 1
+
+    @workflow
+    async def embedded():
+        return await plain()
+
+    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
+    async with cluster.client() as kv, Worker(kv, [embedded], lease_ttl=TTL) as worker:
+        assert await worker.runs.result(await worker.runs.start(embedded)) == 1
+    assert "'/usr/bin/uwsgi' is not a Python interpreter" in caplog.text
+
+
+def spin():
+    while True:
+        pass
 
 
 def swallow(function):
-    while True:
-        try:
-            function()
-        except BaseException:
-            continue
+    with suppress(BaseException):
+        function()
 
 
 @workflow
 async def runaway(kind):
     if kind == "catches":
-        swallow(lambda: swallow(lambda: time.sleep(0.01)))
+        swallow(spin)
     elif kind == "blocks":
         time.sleep(TTL)  # noqa: ASYNC251
     elif kind == "finally":
         try:
             await sleep(TTL)
         finally:
-            swallow(lambda: time.sleep(0.01))
-    while True:
-        pass
+            spin()
+    spin()
 
 
 @pytest.mark.usefixtures("impatient")

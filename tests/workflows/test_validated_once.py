@@ -17,10 +17,12 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+import sqlmodel
 
 from kvstore.runs import control, envelope, queries, transitions
 from kvstore.workflows import PayloadError, sleep, step, wait_signal, workflow
 from kvstore.workflows.values import payload
+from kvstore.workflows.values.copies import copy_arguments
 from tests.workflows.driver import driven
 from tests.workflows.test_payload_values import routes, signature
 
@@ -346,3 +348,19 @@ def test_damaged_notes_are_read_or_refused():
         except PayloadError:
             refused += 1
     assert 0 < refused < 2_000
+
+
+def test_a_row_of_a_table_arrives_ready_to_insert():
+    class Customer(sqlmodel.SQLModel, table=True):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+        name: str
+
+    engine = sqlmodel.create_engine("sqlite://")
+    Customer.metadata.create_all(engine)
+    with sqlmodel.Session(engine) as session:
+        for row in routes(Customer(name="Ada"), Customer):
+            session.add(copy_arguments((row,), {}, 1)[0][0])
+            session.commit()
+            assert row.id is None
+        assert session.exec(sqlmodel.select(Customer.name)).all() == ["Ada"] * 4
+    engine.dispose()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,11 +22,12 @@ from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
 from kvstore.cli.server.worker_check import check_deployment
-from kvstore.cli.server.worker_modules import load_object, load_workflows
+from kvstore.cli.server.worker_modules import load_hooks, load_object, load_workflows
 from kvstore.cli.server.worker_process import WorkerProcess
 from kvstore.cli.target import new_event_loop, target_of, target_options
 from kvstore.client import forks
 from kvstore.system.queued_output import dropped_lines, queue_stream
+from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
 
 log = logging.getLogger("kvstore.workflows.worker")
@@ -57,6 +59,7 @@ log = logging.getLogger("kvstore.workflows.worker")
 @click.option("--converter", metavar="MODULE:NAME", help="An object that stores further types in payloads.")
 @click.option("--codec", metavar="MODULE:NAME", help="An object that transforms payloads, for example to encrypt them.")
 @click.option("--check", is_flag=True, help="Replay the unfinished runs against this code, change nothing, and exit.")
+@click.option("--debug", is_flag=True, help="For a debugger: interrupt no code, and keep the runs while it blocks.")
 @click.option("--metrics-listen", metavar="HOST:PORT", help="Serve Prometheus metrics, without authentication.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", help="Verbosity."
@@ -66,17 +69,19 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
     """Execute the workflows of one or more Python modules.
 
     MODULE is a name such as shop.orders, looked up in the current directory first, or the path of a file. The worker
-    serves every @workflow function that it defines or imports by name. Logs go to stderr, as JSON with -o json.
+    serves every @workflow function that it defines or imports by name, and uses its around_step and lifespan as
+    hooks. Logs go to stderr, as JSON with -o json.
 
     SIGTERM or Ctrl-C lets running steps finish, and hands the runs to other workers. A second signal ends the wait.
 
-    --check exits with 1 if a run would pause or newly fail, or if its version is missing.
+    --check exits with 1 if a run would pause, newly fail or reject an unread signal, or if its version is missing.
     """
     target = target_of(click.get_current_context())
-    if not check:  # before the modules load, which may hand the streams to loggers of their own
+    if not (check or options["debug"]):  # before the modules load, which may hand the streams to loggers of their own
         queue_stream("stdout")
         queue_stream("stderr")
     workflows = [workflow for module in modules for workflow in load_workflows(module)]
+    options |= load_hooks(modules)
     for name in ("converter", "codec"):
         if options[name] is not None:
             options[name] = load_object(options[name], f"--{name}")
@@ -95,8 +100,11 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
             if metrics_listen is not None:
                 stack.enter_context(_metrics_server(metrics_listen, instance.metrics))
             loop = stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).get_loop()
-            if code := WorkerProcess(loop, instance, options["lease_ttl"], options["shutdown_timeout"]).run(kv):
+            lease_ttl = math.inf if options["debug"] else options["lease_ttl"]  # the process may block for any time
+            if code := WorkerProcess(loop, instance, lease_ttl, options["shutdown_timeout"]).run(kv):
                 sys.exit(code)
+    except WorkflowError as error:
+        raise click.UsageError(str(error)) from None
     except (KVError, failure.CommandFailed) as error:
         failed = failure.from_error(error) if isinstance(error, KVError) else error
         click.echo(failed.line().replace("kvctl", "kvstore worker", 1), err=True)

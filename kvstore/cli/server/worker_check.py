@@ -12,7 +12,12 @@ from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.client import Client
 from kvstore.workflows import RunProblem, Worker
 
-_VERDICTS = {"pause": "would pause", "fail": "would fail", "missing": "would not run"}
+_VERDICTS = {
+    "pause": "would pause",
+    "fail": "would fail",
+    "missing": "would not run",
+    "reject": "would reject a signal",
+}
 
 
 async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool) -> None:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import importlib
 import sys
 import traceback
+from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import click
 
-from kvstore.workflows.definitions import Workflow
+from kvstore.cli.render import note
+from kvstore.workflows.definitions import Step, Workflow
+from kvstore.workflows.values import hints
 
 
 def load_workflows(argument: str) -> list[Workflow[..., Any]]:
@@ -22,6 +25,23 @@ def load_workflows(argument: str) -> list[Workflow[..., Any]]:
         origin = getattr(module, "__file__", None) or module.__name__
         raise click.UsageError(f"{origin} has no @workflow function, and no object with such a method")
     return workflows
+
+
+def load_hooks(arguments: Iterable[str]) -> dict[str, Any]:
+    """The modules' `around_step` and `lifespan`, as options of a Worker. Raises ClickException."""
+    found: dict[str, Any] = {}
+    for module in map(_import, arguments):
+        for name in ("around_step", "lifespan"):
+            hook = vars(module).get(name)
+            if not callable(hook) or isinstance(hook, Workflow | Step):
+                continue
+            # FastAPI and Starlette also have a `lifespan`, which takes the application, and may start a worker itself.
+            if name == "lifespan" and next(iter(hints.signature(hook).parameters), "worker").strip("_") != "worker":
+                note(f"not using {module.__name__}.lifespan, because its parameter is not called `worker`")
+                continue
+            if found.setdefault(name, hook) != hook:
+                raise click.UsageError(f"two modules define {name}: combine them in one")
+    return found
 
 
 def load_object(argument: str, flag: str) -> Any:

@@ -1,7 +1,7 @@
 """Starts the runs of a workflow that has a cron schedule.
 
-A run's id is NAME@TICK, with the tick in UTC. Runs may overlap. Of the ticks that pass while no worker is up, only the
-latest starts a run. A new or changed schedule has no missed ticks.
+A run's id is NAME@TICK, with the tick in UTC. Of the ticks that pass while no worker is up, only the latest starts a
+run. A new or changed schedule has no missed ticks.
 
 Invariant: a tick starts at most one run, even if that run is deleted: the run is created in the transaction that
            advances `workflows/cron/NAME`, and the time stored there never decreases. The exception is a
@@ -14,19 +14,19 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore.client import Client, Compare, Put
-from kvstore.runs.keys import ROOT, escape_name
-from kvstore.runs.records import Record, Time, encode, try_decode
+from kvstore.runs.keys import ROOT, RunKeys, escape_name
+from kvstore.runs.records import FINISHED, Record, Run, Time, encode, try_decode
 from kvstore.runs.transitions import Plan, create, new_run
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.worker_tasks import now_ms, timer_seconds
+from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.worker_tasks import log, now_ms, timer_seconds
 
 
 class Cursor(Record, frozen=True):
@@ -34,15 +34,16 @@ class Cursor(Record, frozen=True):
     time: Time  # the ticks up to here have been handled
     seed: str = ""  # random; workers before 0.5.0 drop it
     corrected: int = 0  # the stamp of the last correction that its writer knew; likewise
+    started: Time = 0  # the last tick that started a run, if later ones were skipped; likewise
 
 
 class Cron:
     """Raises PayloadError if the workflow requires arguments."""
 
-    def __init__(self, workflow: Workflow[..., Any], on_start: Callable[[], object]) -> None:
+    def __init__(self, workflow: Workflow[..., Any], metrics: WorkerMetrics) -> None:
         assert workflow.cron is not None
         self._workflow = workflow
-        self._on_start = on_start
+        self._metrics = metrics
         self._schedule = Schedule(workflow.cron, workflow.timezone)
         self._text = f"{workflow.cron} {workflow.timezone}"
         self._arguments = workflow.signature.encode_arguments(())
@@ -74,18 +75,31 @@ class Cron:
         if tick is None and known and seed:
             return True
         seed = seed or kv.random.randbytes(8).hex()
+        previous = (cursor.started or cursor.time) // 1000 if cursor else 0
+        busy = self._workflow.overlap == "skip" and await self._is_unfinished(kv, previous)
+        new = Cursor(self._text, (tick or handled) * 1000, seed, correction.stamp, previous * 1000 if busy else 0)
         plan = Plan(
             [Compare(self._key, "mod_revision", "==", found.mod_revision if found else 0)],
-            [Put(0, self._key, encode(Cursor(self._text, (tick or handled) * 1000, seed, correction.stamp)))],
+            [Put(0, self._key, encode(new))],
         )
-        if tick is not None and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
-            self._on_start()
+        if tick is not None and not busy and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
+            self._metrics.cron_runs.inc()
             return True
-        return (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
+        advanced = (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
+        if advanced and busy and tick is not None:
+            self._metrics.cron_skipped.inc()
+            log.warning("run %r was skipped, because run %r is unfinished", self._id(tick), self._id(previous))
+        return advanced
+
+    async def _is_unfinished(self, kv: Client, tick: int) -> bool:
+        run = try_decode(Run, await kv.get(RunKeys(self._id(tick)).record) or b"")
+        return run is not None and run.status not in FINISHED
+
+    def _id(self, tick: int) -> str:
+        return f"{self._workflow.name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
     def _start(self, kv: Client, tick: int, seed: str) -> Plan:
-        name, version = self._workflow.name, self._workflow.version
-        run_id = f"{name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"
         nonce = hashlib.sha256(f"{seed}/{tick}".encode()).hexdigest()[:16]
-        run = new_run(run_id, name, nonce=nonce, now=now_ms(kv), version=version)
-        return create(run, self._arguments)
+        workflow = self._workflow
+        run = new_run(self._id(tick), workflow.name, nonce=nonce, now=now_ms(kv), version=workflow.version)
+        return create(replace(run, origin=workflow.origin), self._arguments)

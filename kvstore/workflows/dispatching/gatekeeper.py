@@ -1,4 +1,4 @@
-"""Sends due runs to the gate of their limit, and reviews gates when they have reminders.
+"""Reviews the gates of limits when they have reminders.
 
 A waiting run has no due key, so workers neither keep it in memory nor look at it. Any worker can review any gate.
 """
@@ -7,86 +7,49 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
-from kvstore.client import Client, Compare, Delete, Get, Item
+from msgspec.structs import replace
+
+from kvstore.client import Client, Compare, Delete, Item
 from kvstore.runs import gates, keys
+from kvstore.runs.deadlocks import find_deadlock
 from kvstore.runs.gate_review import WAITERS_MAX, Contents, Review
 from kvstore.runs.gates import Gate
 from kvstore.runs.keys import RunKeys, prefix_end
-from kvstore.runs.records import Failure, Run, Ticket, try_decode
+from kvstore.runs.records import Failure, Run, try_decode
 from kvstore.runs.transitions import Stored, move, with_status
-from kvstore.workflows import flow, logs
-from kvstore.workflows.definitions import Workflow
+from kvstore.workflows import logs
+from kvstore.workflows.definitions import Catalog
+from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.policies import Policies
-from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.values.payload import Payloads
 from kvstore.workflows.worker_tasks import now_ms
 
 REMINDERS_MAX = 400  # per review
 PAGE_KEYS = 48  # most gates fit in one read
-ARRIVAL_SECONDS = 0.25  # how long a review waits for the runs that this worker is sending to gates
+HOLDERS_MAX = 32  # that one review gives a higher priority
 
 
 class Gatekeeper:
     """`backlog` returns whether due runs are waiting for this worker."""
 
     def __init__(
-        self, kv: Client, policies: Policies, metrics: WorkerMetrics, payloads: Payloads, backlog: Callable[[], bool]
+        self,
+        kv: Client,
+        catalog: Catalog,
+        policies: Policies,
+        metrics: WorkerMetrics,
+        payloads: Payloads,
+        backlog: Callable[[], bool],
     ) -> None:
+        self.arrivals = Arrivals(kv, catalog, metrics, payloads)
         self._kv = kv
         self._policies = policies
         self._metrics = metrics
-        self._payloads = payloads
         self._backlog = backlog
-        self._arriving: dict[asyncio.Future[None], str] = {}  # the workflow of each
         self._reminders: dict[bytes, asyncio.Queue[bytes]] = {}  # of the gates under review
-
-    async def intercept(self, workflow: Workflow[..., Any], stored: Stored, due: Due) -> bool:
-        """Queue or pause a due run, unless it may be claimed. Returns whether the caller must leave it alone."""
-        run = stored.run
-        if workflow.flow is None or (run.ticket and run.ticket.state != "continued"):
-            return False
-        arrived: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._arriving[arrived] = run.name
-        try:
-            new, error = await self._arrival(workflow, workflow.flow, run)
-            if run.ticket and new.ticket and new.ticket.gate == run.ticket.gate and error is None:
-                return False
-            done = await self._kv.txn([stored.unchanged()], move(run, new), [Get(0, RunKeys(run.id).record)])
-        finally:
-            del self._arriving[arrived]
-            arrived.set_result(None)
-        if done.failed is not None:
-            self._metrics.conflicts.inc()
-            if done.results[0] is None:
-                await delete_orphan(self._kv, run.id, due.key)
-        elif new.error is not None:
-            self._metrics.executions.labels(run.name, "paused").inc()
-            logs.run_stopped(run, "paused", new.error, error)
-        else:
-            self._metrics.limit_arrivals.labels(run.name).inc()
-        return True
-
-    async def _arrival(self, workflow: Workflow[..., Any], limits: flow.Flow, run: Run) -> tuple[Run, Exception | None]:
-        found = await self._kv.get_record(RunKeys(run.id).input)
-        gate = flow.digest(None)
-        try:
-            if limits.key is not None:
-                gate = limits.gate(
-                    *workflow.signature.decode_arguments(found.value if found else b"", payloads=self._payloads)
-                )
-        except Exception as error:
-            if not await self._kv.get_record(RunKeys(run.id).cancel):  # otherwise it could never end
-                cause = Failure.of(error)
-                message = f"the run's limit_key failed: {cause.message}. Correct it, and then retry the run"
-                failure = Failure(cause.type, message, cause.traceback)
-                return with_status(run, "paused", now_ms(self._kv), error=failure), error
-        fresh = not run.claims or run.ticket is not None
-        ticket = Ticket(gate, "waiting", run.due_at or 0, found.mod_revision if found else 0, workflow.version, fresh)
-        return with_status(run, "pending", now_ms(self._kv), ticket=ticket, waiting_for=limits.description), None
 
     async def remind(self, due: Due) -> None:
         """One task reviews a gate, for all its reminders. If it fails, the dispatcher reads them again."""
@@ -99,9 +62,7 @@ class Gatekeeper:
         queue.put_nowait(due.key)
         try:
             while not queue.empty():
-                # Runs that were due together reach the gate in any order, and the best of them should pass first.
-                if arriving := [future for future, name in self._arriving.items() if name == gate.name]:
-                    await asyncio.wait(arriving, timeout=ARRIVAL_SECONDS)
+                await self.arrivals.settled(gate.name)
                 reminders = [queue.get_nowait() for _ in range(queue.qsize())]
                 while not await self._review(gate, reminders):
                     self._metrics.conflicts.inc()
@@ -112,20 +73,50 @@ class Gatekeeper:
 
     async def _review(self, gate: Gate, reminders: list[bytes]) -> bool:
         limits = await self._policies.limits(gate.name)
-        contents = await self._read(gate, max((limit.concurrency for limit in limits.values()), default=0))
-        now = now_ms(self._kv)
-        review = Review(gate, contents, limits, now, self._backlog())
-        plan = review.plan(reminders)
+        concurrency = max((limit.concurrency for limit in limits.values()), default=0)
+        for swept in (False, True):
+            contents, now = await self._read(gate, concurrency), now_ms(self._kv)
+            review = Review(gate, contents, limits, now, self._backlog(), self.arrivals.in_order)
+            plan = review.plan(reminders)
+            if swept or review.early is None:
+                break
+            await self.arrivals.sweep(review.early, contents.waiters, limits)
         if contents.waiters and not review.passed and await self._free_orphan(gate, contents):
             return False
         if (failed := (await self._kv.txn(*plan)).failed) is None:
             for _, run in review.passed:
                 assert run.ticket is not None
                 self._metrics.limit_wait.observe(max(0, now - run.ticket.arrived_at) / 1000)
+            if review.blocked is not None:
+                await self._lend_priority(gate, review.outranked[:HOLDERS_MAX], review.blocked.priority)
+            if review.may_deadlock and not review.passed:
+                await self._break_deadlock(gate)
         elif failed:  # a waiter's key changes with its record, unless that is damaged or was removed by other means
             item = review.passed[failed - 1][0]
             await self._kv.txn([Compare(item.key, "mod_revision", "==", item.mod_revision)], [Delete(0, item.key)])
         return failed is None
+
+    async def _lend_priority(self, gate: Gate, slots: list[Item], priority: int) -> None:
+        """Otherwise the waiter would wait for every run that goes before the holders."""
+        for run_id in filter(None, (keys.unescape(slot.key.removeprefix(gate.slots)) for slot in slots)):
+            data = await self._kv.get(RunKeys(run_id).record) or b""
+            if (run := try_decode(Run, data)) and run.ticket and run.status != "running" and run.priority < priority:
+                await self._kv.txn([Stored(run, data).unchanged()], move(run, replace(run, priority=priority)))
+
+    async def _break_deadlock(self, gate: Gate) -> None:
+        """Pause one waiting child. Only an operator can tell which run may be given up."""
+        if (found := await find_deadlock(self._kv, gate)) is None:
+            return
+        run = found.waiter.run
+        failure = Failure(
+            "Deadlock",
+            f"the run needs a slot of workflow {run.name!r}, but every holder waits for a child that needs one too. "
+            "Raise the concurrency or give children another limit key, and then retry the run; or cancel it",
+        )
+        paused = with_status(run, "paused", now_ms(self._kv), error=failure, ticket=None, waiting_for=run.waiting_for)
+        if (await self._kv.txn([one.unchanged() for one in found.runs], move(run, paused))).failed is None:
+            self._metrics.executions.labels(run.name, "paused").inc()
+            logs.run_stopped(run, "paused", failure)
 
     async def _read(self, gate: Gate, concurrency: int) -> Contents:
         page = await self._kv.scan_page(start=gate.prefix, end=prefix_end(gate.prefix), limit=PAGE_KEYS)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,13 +20,14 @@ from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions
 from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
 from kvstore.workflows.client import Ending
+from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.cron import Cron
 from kvstore.workflows.dispatching.dispatcher import Dispatcher, takeover_delay
 from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
 from kvstore.workflows.dispatching.head import Due, Head
 from kvstore.workflows.dispatching.policies import Policies
 from kvstore.workflows.dispatching.recovery import delete_orphan
-from kvstore.workflows.dispatching.runner import Catalog, Runner
+from kvstore.workflows.dispatching.runner import Runner
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
@@ -47,6 +48,11 @@ class Settings:
     metrics: WorkerMetrics
     payloads: Payloads = PLAIN
 
+    @property
+    def origins(self) -> dict[str, tuple[str, ...]]:
+        newest = (versions[max(versions)] for versions in self.catalog.values())
+        return {workflow.name: workflow.origin for workflow in newest if workflow.origin}
+
 
 class Membership:
     def __init__(self, kv: Client, settings: Settings, supervisor: Supervisor, retrier: Retrier) -> None:
@@ -57,8 +63,12 @@ class Membership:
         self._retrier = retrier
         self._started_at = now_ms(kv)
         self._lease = kv.lease(settings.lease_ttl)
+        self._supervisor = supervisor
+        self._keeping = ExitStack()
         self._policies = Policies(kv, self.id, retrier)
-        gates = Gatekeeper(kv, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog)
+        gates = Gatekeeper(
+            kv, settings.catalog, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog
+        )
         self._runner = Runner(
             kv,
             self.id,
@@ -68,7 +78,7 @@ class Membership:
             retrier,
             settings.metrics,
             settings.payloads,
-            gates=gates,
+            arrivals=gates.arrivals,
         )
         self._runs: Dispatcher = Dispatcher(
             kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency
@@ -90,6 +100,7 @@ class Membership:
     async def join(self) -> None:
         await self._lease.open()
         try:
+            self._keeping.enter_context(self._supervisor.keeping(self._kv, self._lease))
             await self._register(list(self._settings.catalog))
         except BaseException:
             await self._revoke()
@@ -110,11 +121,9 @@ class Membership:
 
     def start(self, run: Run, arguments: bytes) -> asyncio.Future[None] | None:
         """Create a run and execute it here. The future gets the outcome of the creation. None if nothing was done."""
-        versions = self._settings.catalog.get(run.name)
-        if not versions or (run.version is not None and run.version not in versions) or self._lease.lost:
+        workflow = served(self._settings.catalog, run)
+        if workflow is None or workflow.flow is not None or self._lease.lost:  # a limited run must pass its gate
             return None
-        if versions[max(versions) if run.version is None else run.version].flow is not None:
-            return None  # it must pass its gate
         created: asyncio.Future[None] = self.loop.create_future()
         if (task := self._runs.offer(run.id, partial(self._runner.start, run, arguments, created))) is None:
             return None
@@ -165,10 +174,11 @@ class Membership:
             for version, workflow in self._settings.catalog[name].items():
                 if workflow.flow is not None:
                     limits.setdefault(name, {})[version] = workflow.flow.limit
-        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits)
+        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits, self._settings.origins)
         await self._kv.put(keys.worker_key(self.id), encode(info), lease=self._lease)
 
     async def _revoke(self) -> None:
+        self._keeping.close()
         with suppress(KVError):
             await self._lease.revoke(timeout=LEAVE_SECONDS)
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,8 +20,8 @@ from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run
 from kvstore.workflows import logs, tracing
 from kvstore.workflows.client import Ending
-from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
+from kvstore.workflows.definitions import Catalog
+from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
 from kvstore.workflows.engine.execution import Execution
@@ -32,8 +31,6 @@ from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
 
 CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately
-
-Catalog = Mapping[str, Mapping[int, Workflow[..., Any]]]  # by name and version
 
 
 class Runner:
@@ -48,9 +45,9 @@ class Runner:
         metrics: WorkerMetrics,
         payloads: Payloads = PLAIN,
         *,
-        gates: Gatekeeper,
+        arrivals: Arrivals,
     ) -> None:
-        self._gates = gates
+        self._arrivals = arrivals
         self._payloads = payloads
         self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
         self._kv = kv
@@ -95,8 +92,7 @@ class Runner:
         old = stored.run
         if old.id != due.run_id or transitions.due_key(keys, old, due.time) != due.key:
             raise UnreadableRecord("its due key holds the record of another run")
-        versions = self._catalog[old.name]
-        if await self._gates.intercept(versions[max(versions) if old.version is None else old.version], stored, due):
+        if await self._arrivals.intercept(stored, due.key):
             return
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
         # Every replica executes the claim's reads. A run that has never been claimed has no journal to scan, and its

@@ -6,15 +6,17 @@ import asyncio
 import inspect
 import math
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
+from kvstore.recipes.django_connections import recycled_connections
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
-from kvstore.workflows import logs, tracing
+from kvstore.workflows import hooks, logs, tracing
 from kvstore.workflows.context import CURRENT, Progress, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.engine import step_clients
@@ -33,6 +35,7 @@ E = TypeVar("E", Entry, Entry | None)
 BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
 READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
+_NOTHING = nullcontext()
 
 
 def after(now: int, seconds: float) -> int:
@@ -166,23 +169,31 @@ class Attempt:
 
     async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
         step, args, kwargs = self._invocation.copy(self._journal.rules)
+        on_thread: AbstractContextManager[object] = _NOTHING
 
         def call() -> Any:
             self._journal.check_lease()  # another worker may have completed this step
             with Unforked():
                 return step.function(*first, *args, **kwargs)
 
+        def call_on_thread() -> Any:
+            with recycled_connections(), on_thread:
+                return call()
+
         previous, progress, timeout = CURRENT.get(), self._progress, None
         CURRENT.set(self._context)
         try:
-            # The wait for a thread does not count towards the timeouts.
-            thread = await self._supervisor.threads.start(step.name, call) if step.threaded else None
-            async with asyncio.timeout(limit) as timeout:
-                progress.begin(timeout, step.heartbeat_timeout)
-                with self._supervisor.watch(self._journal, step.name), Unforked():
-                    result = call() if thread is None else await thread
-                    if inspect.isawaitable(result):
-                        result = await result
+            on_loop, on_thread = self._hook()
+            with self._supervisor.watch(self._journal, step.name):
+                async with on_loop:
+                    # The wait for a thread does not count towards the timeouts.
+                    thread = await self._supervisor.threads.start(step.name, call_on_thread) if step.threaded else None
+                    async with asyncio.timeout(limit) as timeout:
+                        progress.begin(timeout, step.heartbeat_timeout)
+                        with Unforked():
+                            result = call() if thread is None else await thread
+                            if inspect.isawaitable(result):
+                                result = await result
             if progress.saw_cancellation:
                 raise _Withdrawn
         except Exception as error:
@@ -204,6 +215,15 @@ class Attempt:
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
+
+    def _hook(self) -> tuple[AbstractAsyncContextManager[object], AbstractContextManager[object]]:
+        """What to enter on the event loop, and what on the step's thread."""
+        if (around := self._supervisor.around_step) is None:
+            return _NOTHING, _NOTHING
+        manager = around(self._context)
+        if self._step.threaded and isinstance(manager, AbstractContextManager):
+            return _NOTHING, hooks.entered(manager)
+        return hooks.entered_on_loop(manager), _NOTHING
 
     def _timed_out(self, limit: float) -> TimeoutError:
         if self._progress.silent:

@@ -269,15 +269,13 @@ class Execution:
                 return
             entry = Entry(call.position, call.kind, call.name, "waiting", now := journal.now(), after=call.after)
             if call.kind == "child":
-                (version, arguments), nonce = call.request, digest(run, call.position, run.retries)
+                (version, arguments, origin), nonce = call.request, digest(run, call.position, run.retries)
                 child_id, parent = f"{run.id[:40]}-{nonce[:16]}", Parent(run.id, run.nonce, call.position)
                 child = transitions.new_run(
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
-                child = call.variables.run(tracing.child_of, run, child)
-                journal.add(
-                    replace(entry, ref=child_id), transitions.create(replace(child, priority=run.priority), arguments)
-                )
+                child = call.variables.run(tracing.child_of, run, replace(child, priority=run.priority, origin=origin))
+                journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
             elif call.kind == "now":  # see `Entry.start_stamp`
                 journal.add(replace(entry, started_at=self._kv.time_corrections.real(now), due_at=now))
             else:

@@ -101,8 +101,7 @@ class AttemptProgress(Progress):
         if self._beaten:
             self._beaten, missed = False, 0
         if missed < CHECKS_PER_TIMEOUT:
-            missed += not self.held
-            self._timer = self._loop.call_later(silence / CHECKS_PER_TIMEOUT, self._check, timeout, silence, missed)
+            self._timer = self._loop.call_later(silence / CHECKS_PER_TIMEOUT, self._check, timeout, silence, missed + 1)
         elif not timeout.expired():
             self.silent = True
             timeout.reschedule(self._loop.time())

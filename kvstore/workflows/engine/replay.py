@@ -39,7 +39,7 @@ class Call:
     position: str
     kind: str
     name: str
-    request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
+    request: Any  # an Invocation for a step, seconds or None for a wait, (version, input, origin) for a child
     future: asyncio.Future[Entry]
     after: int  # see Entry
     hint: Any = Any  # of a signal's value
@@ -98,6 +98,7 @@ class Replay(Scheduler):
         self.rules = rules_of(run, entries)
         self.payloads = payloads.under(self.rules)
         self.required = ""  # why older workers must not continue the run
+        self.origin = run.origin
         self._run = run
         self._entries = entries
         self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation", GUARD)}

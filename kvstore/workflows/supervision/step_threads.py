@@ -1,9 +1,10 @@
-"""Runs plain steps on threads, without starving the event loop that renews the worker's lease.
+"""Runs plain steps on a bounded number of threads, and starts no more of them than the event loop can bear.
 
 Each time the loop makes a system call, it waits for the GIL behind every thread that computes. Steps therefore start a
 few at a time, and only while that wait is short. Steps that sleep or wait for I/O cause none, and all run in parallel.
 
 Invariant: a step function that has no running thread does not wait for the CPU, so every kind of step makes progress.
+Invariant: a step that has started is left alone. If many begin to compute later, the keeper renews the lease.
 Invariant: only the event loop changes this state.
 """
 
@@ -23,7 +24,6 @@ from typing import Any
 from kvstore.workflows import logs
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.supervision.turns import Seat, Turns
 from kvstore.workflows.worker_tasks import log
 
 ABANDONED_MAX = 1_000  # threads that are replaced; further ones reduce the pool
@@ -47,15 +47,14 @@ class LagProbe:
         return min(time.monotonic() - self._wall - slept - own, others * SLOWDOWN_MAX)
 
 
-class _Job(Seat):
+class _Job:
     def __init__(self, name: str, function: Callable[[], Any], result: asyncio.Future[Any]) -> None:
-        super().__init__()
         self.name = name
         self.function = function
         self.result = result
         self.context = contextvars.copy_context()
         self.admitted: asyncio.Future[None] | None = None  # if it had to wait
-        self.running = False
+        self.running = self.abandoned = False
 
 
 class StepThreads:
@@ -63,7 +62,7 @@ class StepThreads:
 
     def __init__(self, size: int, lease_ttl: float, metrics: WorkerMetrics, *, simulated: bool) -> None:
         self.on_room: Callable[[], object] = lambda: None
-        self.turns = Turns()
+        self.on_thread: Callable[[], object] = lambda: None  # before each step that gets one
         self.abandoned = 0
         self._size = size
         self._lag_max = max(lease_ttl * LAG_PER_TTL, LAG_SECONDS_MIN)
@@ -120,7 +119,7 @@ class StepThreads:
 
     @property
     def _congested(self) -> bool:
-        return self.turns.crowded or self._lag > self._lag_max
+        return self._lag > self._lag_max
 
     def _admits(self, name: str) -> bool:
         if self._busy >= self._capacity:
@@ -166,6 +165,7 @@ class StepThreads:
         if self._simulated:
             self._loop.run_in_executor(None, self._execute, job)
         else:
+            self.on_thread()
             if self._idle:
                 self._idle -= 1
             else:
@@ -188,7 +188,7 @@ class StepThreads:
     def _execute(self, job: _Job) -> None:
         settle: Callable[[Any], None] = job.result.set_result
         try:
-            outcome = None if job.result.done() else job.context.run(self.turns.run, job, job.function)
+            outcome = None if job.result.done() else job.context.run(job.function)
         except BaseException as error:
             settle, outcome = job.result.set_exception, error
             if isinstance(error, StopIteration) or not isinstance(error, Exception):  # these would stop the loop

@@ -1,16 +1,21 @@
 """Protects a worker from the code that it runs.
 
-See step_threads and turns (plain steps), watchdog and step_tasks (code on the event loop) and forks (child
+See step_threads and keeper (plain steps), watchdog and step_tasks (code on the event loop) and forks (child
 processes). On a simulated loop nothing is measured, so that a seed always gives the same execution.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
+from kvstore.client import Client, Lease
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision import forks
+from kvstore.workflows.supervision.keeper import Keeper
 from kvstore.workflows.supervision.step_tasks import StepTasks
 from kvstore.workflows.supervision.step_threads import StepThreads
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
@@ -19,10 +24,22 @@ THREADS_MIN = 32  # one run may have many parallel steps
 
 
 class Supervisor:
-    def __init__(self, concurrency: int, lease_ttl: float, metrics: WorkerMetrics) -> None:
+    """With `debug`, no code is interrupted, and the lease is kept for as long as the process lives."""
+
+    def __init__(
+        self,
+        concurrency: int,
+        lease_ttl: float,
+        metrics: WorkerMetrics,
+        *,
+        debug: bool = False,
+        around_step: Callable[[Any], object] | None = None,
+    ) -> None:
+        self.around_step = around_step
+        self._debug = debug
         self._simulated: bool = getattr(asyncio.get_running_loop(), "simulated", False)
         self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
-        self.watchdog = Watchdog(lease_ttl, metrics, self.threads.turns)
+        self.watchdog = Watchdog(lease_ttl, metrics)
         self._tasks: StepTasks | None = None
 
     @property
@@ -34,7 +51,23 @@ class Supervisor:
         if not self._simulated:
             forks.workers.add(self)
             self._tasks = StepTasks(self.watchdog)
-            self.watchdog.start()
+            if not self._debug:
+                self.watchdog.start()
+
+    @contextmanager
+    def keeping(self, kv: Client, lease: Lease) -> Iterator[None]:
+        """Protect an open lease from the GIL."""
+        if self._simulated:
+            yield
+            return
+        self.watchdog.keeper = keeper = Keeper(kv, lease, always=self._debug)
+        self.threads.on_thread = keeper.start
+        try:
+            if self._debug:
+                keeper.start()
+            yield
+        finally:
+            keeper.close()
 
     def close(self) -> None:
         forks.workers.discard(self)

@@ -5,7 +5,8 @@ step is only reported, since it may still finish. If the lease is lost meanwhile
 over a second connection, so that it cannot block them all.
 
 Invariant: only an unbroken stretch of one run's code counts. Each journal entry of a replay starts a new one.
-Invariant: time in which the process was stopped, or waited for a processor or the GIL, does not count.
+Invariant: time in which the process was stopped, or waited for a processor or the GIL, does not count. Nor does
+           time in a debugger.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from kvstore.workflows.engine.journal import Journal, Lost
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision import quarantine
-from kvstore.workflows.supervision.interrupts import Interrupter, is_ctrl_c, is_library
+from kvstore.workflows.supervision.interrupts import Interrupter, is_ctrl_c
+from kvstore.workflows.supervision.keeper import Keeper
 from kvstore.workflows.supervision.step_threads import LagProbe
-from kvstore.workflows.supervision.turns import Turns
 from kvstore.workflows.worker_tasks import log
 
 TICK_SECONDS = 0.1
@@ -34,7 +35,8 @@ LIMIT_PER_TTL = 0.5  # a lease is renewed after a third of its TTL, so it surviv
 LIMIT_SECONDS_MIN = 0.5
 REST_SECONDS = 0.3  # without workflow code after an interruption, in which the loop renews the lease
 STARVED_SECONDS = 0.08  # of waiting for the GIL, as behind 16 threads that compute
-GENTLE_INTERRUPTS = 3  # that let the code clean up
+BLOCKED_PER_TTL = 1 / 6  # then the keeper stops renewing the lease
+DEBUGGERS = frozenset({"bdb", "pdb", "pydevd", "_pydevd_bundle"})
 STACK_FRAMES_MAX = 30
 
 
@@ -76,20 +78,20 @@ class _Stall:
         self.seconds = 0.0
         self.queued: float | None = None
         self.problem = ""  # once it is reported
-        self.interrupts = 0
+        self.debugged = False
         self.lost_at: float | None = None  # in `seconds`
         self.paused = False
 
 
 class Watchdog:
-    """It does nothing until `start`. Its thread also hands out the `turns`."""
+    """It does nothing until `start`. Its thread also tells the `keeper` whether the loop makes progress."""
 
-    def __init__(self, lease_ttl: float, metrics: WorkerMetrics, turns: Turns) -> None:
+    def __init__(self, lease_ttl: float, metrics: WorkerMetrics) -> None:
+        self.keeper: Keeper | None = None
         self.suspects: dict[FrameType, Suspect] = {}
         self._ttl = lease_ttl
         self._limit = max(lease_ttl * LIMIT_PER_TTL, LIMIT_SECONDS_MIN)
         self._metrics = metrics
-        self._turns = turns
         self._loop = asyncio.get_running_loop()
         self._ticks = 0
         self._rest_until = 0.0
@@ -112,8 +114,6 @@ class Watchdog:
     def recover(self) -> None:
         """The interrupted code has ended."""
         self._rest_until = time.monotonic() + REST_SECONDS
-        if self._interrupter is not None:
-            self._interrupter.reset()
 
     def rest(self) -> float:
         """Seconds for which workflow code must wait. Several stuck runs in a row would otherwise outlast the lease."""
@@ -144,29 +144,29 @@ class Watchdog:
 
     # -- on the watchdog's thread
     def _watch(self, interrupter: Interrupter) -> None:
-        try:
-            self._patrol(interrupter)
-        finally:
-            self._turns.close()
-
-    def _patrol(self, interrupter: Interrupter) -> None:
         while not self._loop.is_closed():
             began, probe = time.monotonic(), LagProbe()
             if self._stopped.wait(TICK_SECONDS):
                 return
             elapsed = max(time.monotonic() - began, TICK_SECONDS)
-            self._turns.round(starved=probe.lag(TICK_SECONDS) > STARVED_SECONDS)
+            starved = probe.lag(TICK_SECONDS) > STARVED_SECONDS
             if self._stall.ticks != self._ticks or not self._loop.is_running():
                 self._stall = _Stall(None, self._ticks)
             else:
                 self._examine(interrupter, elapsed)
+            if (keeper := self.keeper) is not None:
+                blocked = self._stall.seconds > self._ttl * BLOCKED_PER_TTL or not self._loop.is_running()
+                keeper.report(blocked=blocked, debugged=self._stall.debugged)
+                if starved or self._stall.debugged:
+                    keeper.start()
 
     def _examine(self, interrupter: Interrupter, elapsed: float) -> None:
         suspect, frames = self._find(sys._current_frames().get(interrupter.thread))
         if (stall := self._stall).suspect is not suspect:
             stall = self._stall = _Stall(suspect, stall.ticks)
         before, stall.queued = stall.queued, self._queued_seconds()
-        if before is None:
+        stall.debugged = any(_package(frame) in DEBUGGERS for frame in frames)
+        if before is None or stall.debugged:
             return
         # Whatever delayed this thread has delayed the loop's thread as much.
         stall.seconds += max(1 - (stall.queued - before) / elapsed, 0) * TICK_SECONDS**2 / elapsed
@@ -179,8 +179,7 @@ class Watchdog:
             self._quarantine(stall, suspect)
         if stall.paused or not suspect.step:
             suspect.problem = stall.problem
-            stall.interrupts += 1
-            interrupter.interrupt(frames if stall.interrupts > GENTLE_INTERRUPTS else [])
+            interrupter.interrupt()
 
     def _queued_seconds(self) -> float:
         """How long the loop's thread has waited for a processor in total, where the system tells."""
@@ -192,7 +191,7 @@ class Watchdog:
     def _report(self, suspect: Suspect | None, frames: list[FrameType], seconds: float) -> str:
         lines = ((frame, frame.f_lineno or 0) for frame in reversed(frames[:STACK_FRAMES_MAX]))
         stack = "".join(traceback.StackSummary.extract(lines).format()).rstrip()
-        where = next((f" at {one.f_code.co_filename}:{one.f_lineno}" for one in frames if not is_library(one)), "")
+        where = next((f" at {one.f_code.co_filename}:{one.f_lineno}" for one in frames if not _is_library(one)), "")
         if suspect is None:
             log.warning("the worker's event loop has been blocked for %.1f s:\n%s", seconds, stack)
             return "unknown"
@@ -216,6 +215,14 @@ class Watchdog:
             self.pause(suspect.journal, stall.problem)
         elif first:
             quarantine.delay(suspect.journal.kv, run, 2 * self._ttl)
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _is_library(frame: FrameType) -> bool:
+    return _package(frame) == "kvstore" or _package(frame) in sys.stdlib_module_names
 
 
 def _has_lost(journal: Journal) -> bool:

@@ -72,6 +72,11 @@ def _is_constant(kind: type) -> bool:
     return kind is object or issubclass(kind, _CONSTANTS)  # a bare object is a sentinel
 
 
+def _is_row_state(kind: type) -> bool:
+    """SQLAlchemy's state refers to its row. If a copy shared it, a session would insert the original instead."""
+    return (str(kind.__module__).partition(".")[0], kind.__name__) == ("sqlalchemy", "InstanceState")
+
+
 def _is_resource(kind: type) -> bool:
     """`deepcopy` accepts some resources, such as an asyncio lock or a client that has not connected yet."""
     if kind in (io.BytesIO, io.StringIO):
@@ -107,7 +112,7 @@ class _Copier:
             elif issubclass(kind, _CONTAINERS) or declares_fields(kind):
                 self._found[id(value)] = value
                 stack += _parts(value)
-            elif hasattr(kind, "__deepcopy__") or not self._holds_resource(value):
+            elif hasattr(kind, "__deepcopy__") or _is_row_state(kind) or not self._holds_resource(value):
                 self._leaves[id(value)] = value
             else:
                 self._memo[id(value)] = value

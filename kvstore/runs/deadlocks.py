@@ -1,0 +1,70 @@
+"""Finds a wait for a slot that cannot end, because the slot's holders wait for runs that need a slot themselves.
+
+Invariant: a run counts as stuck only if it has no timer, and waits for nothing but runs that are stuck.
+Invariant: the reads are not one snapshot. The caller acts on condition that none of the records has changed.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.runs.gates import Gate, Policy, policy_key
+from kvstore.runs.keys import RunKeys, prefix_end, unescape
+from kvstore.runs.records import Entry, Run, try_decode
+from kvstore.runs.store import Store, scan
+from kvstore.runs.transitions import Stored
+
+RUNS_MAX = 100  # each is a condition of one transaction
+
+
+class Deadlock(NamedTuple):
+    waiter: Stored  # a child at the gate that was examined
+    runs: list[Stored]  # all that take part, including the waiter
+
+
+async def find_deadlock(store: Store, gate: Gate) -> Deadlock | None:
+    """None if some run that the gate depends on can still proceed, or if there are too many to examine."""
+    runs: dict[str, Stored] = {}
+    pending, waiter = await _holders(store, gate), None
+    holders: dict[tuple[bytes, int], list[str]] = {}  # by gate and version
+    while pending:
+        if (run_id := pending.pop()) in runs:
+            continue
+        found = await store.get_record(RunKeys(run_id).record) if len(runs) < RUNS_MAX else None
+        if found is None or (run := try_decode(Run, found.value)) is None:
+            return None
+        runs[run_id] = Stored(run, found.value)
+        if run.ticket is None or run.ticket.state != "waiting":
+            awaited = await _children(store, run)
+        else:
+            other = Gate(run.name, run.ticket.gate)
+            waiter = waiter or (runs[run_id] if other.prefix == gate.prefix else None)
+            if (place := (other.prefix, run.ticket.version)) not in holders:
+                holders[place] = await _holders(store, other, run.ticket.version)
+            awaited = holders[place]
+        if not awaited:
+            return None
+        pending += awaited
+    return Deadlock(waiter, list(runs.values())) if waiter else None
+
+
+async def _holders(store: Store, gate: Gate, version: int | None = None) -> list[str]:
+    """Empty if a waiter of this version need not wait for a slot."""
+    page = await store.scan_page(start=gate.slots, end=prefix_end(gate.slots), limit=RUNS_MAX, reverse=False)
+    if version is not None:
+        found = await store.get_record(policy_key(gate.name))
+        limit = ((found and try_decode(Policy, found.value)) or Policy()).limits.get(version)
+        if limit is None or not 0 < limit.concurrency <= len(page.items):
+            return []
+    holders = [unescape(item.key.removeprefix(gate.slots)) or "" for item in page.items]
+    return holders if page.cursor is None and all(holders) else []
+
+
+async def _children(store: Store, run: Run) -> list[str]:
+    """Empty unless the run waits only for children."""
+    if run.status != "waiting" or run.due_at is not None or not run.waiting_for.startswith("child"):
+        return []
+    entries = [try_decode(Entry, item.value) async for item in scan(store, RunKeys(run.id).journal)]
+    waits = [entry for entry in entries if entry is None or entry.status == "waiting"]
+    children = [entry.ref for entry in waits if entry and entry.kind == "child"]
+    return children if len(children) == len(waits) else []

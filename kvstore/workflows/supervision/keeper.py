@@ -1,0 +1,173 @@
+"""A child process that renews the worker's lease while the GIL or a debugger keeps the event loop from doing so.
+
+The child runs this file as a script. It gets the client's settings through a pipe, and the two share three times.
+
+Invariant: the child renews only while other threads of the worker compute, or a debugger holds it. A worker that is
+           dead, stopped or blocked loses its lease as it would without the child.
+Invariant: the worker counts a renewal from before the child sent it, so it still considers the lease lost before the
+           store can expire it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import mmap
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.client import Client, KVError, Lease, LeaseNotFound
+
+LOOKS_PER_TTL = 6
+LOOK_SECONDS_MAX = 1.0  # so that it soon follows a dead worker
+COMPUTING_SHARE = 0.05  # of one processor
+SILENT_TTLS = 6  # how long one call may keep the GIL
+SILENT_SECONDS_MIN = 60.0
+_BEAT, _DEBUGGED, _RENEWED = range(3)
+_SHARED_BYTES = 3 * 8
+
+log = logging.getLogger("kvstore.workflows.worker")
+
+
+def _clock() -> float:
+    """The same in both processes. Where it can, it includes the time that the machine was suspended."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+def _times(descriptor: int) -> memoryview[float]:
+    return memoryview(mmap.mmap(descriptor, _SHARED_BYTES)).cast("d")
+
+
+class _Orders(NamedTuple):
+    kv: Client
+    lease: int
+    ttl: float
+    worker: int  # its process id
+    loop_thread: int
+    shared: int  # a file descriptor
+    always: bool
+
+
+class Keeper:
+    """Create it on the event loop's thread. The other methods work on any thread. With `always`, it never stops."""
+
+    def __init__(self, kv: Client, lease: Lease, *, always: bool = False) -> None:
+        self._orders = _Orders(kv, lease.id, lease.ttl, os.getpid(), threading.get_native_id(), -1, always)
+        self._lock = threading.Lock()
+        self._wanted = True
+        self._child: subprocess.Popen[bytes] | None = None
+        self._times: memoryview[float] | list[float] = [_clock(), -math.inf, -math.inf]
+        lease.count_renewals(self._age)
+
+    def start(self) -> None:
+        """A worker that never competes for the GIL needs no child, so this waits for the first sign that it may."""
+        with self._lock:
+            if self._wanted:
+                self._wanted = False
+                try:
+                    self._spawn()
+                except (OSError, TypeError, AttributeError, pickle.PicklingError) as error:
+                    _warn(error)
+
+    def report(self, *, blocked: bool, debugged: bool) -> None:
+        """Call this several times a second, from a thread that observes the event loop."""
+        now = _clock()
+        self._times[_BEAT] = -math.inf if blocked else now
+        self._times[_DEBUGGED] = now if debugged else -math.inf
+        with self._lock:
+            if self._child is not None and (code := self._child.poll()) is not None:
+                self._child = None
+                if code:
+                    _warn(f"its helper process exited with {code}")
+
+    def close(self) -> None:
+        with self._lock:
+            child, self._child, self._wanted = self._child, None, False
+        if child is not None:
+            child.kill()
+            child.wait()
+
+    def _age(self) -> float:
+        return _clock() - self._times[_RENEWED]
+
+    def _spawn(self) -> None:
+        if not Path(sys.executable or "").name.lower().startswith(("python", "pypy")):  # such as uWSGI
+            raise OSError(f"{sys.executable!r} is not a Python interpreter")
+        with tempfile.TemporaryFile() as file:
+            file.truncate(_SHARED_BYTES)
+            times = _times(file.fileno())
+            times[_BEAT], times[_DEBUGGED], times[_RENEWED] = self._times
+            orders = pickle.dumps(tuple(self._orders._replace(shared=file.fileno())))
+            self._times = times
+            self._child = child = subprocess.Popen(
+                [sys.executable, "-P", __file__],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))},
+                pass_fds=[file.fileno()],
+                start_new_session=True,  # Ctrl-C is for the worker
+            )
+        assert child.stdin is not None
+        with child.stdin:
+            child.stdin.write(orders)
+
+
+def _warn(reason: object) -> None:
+    log.warning("steps that compute may cost the worker its lease, which only its event loop renews: %s", reason)
+
+
+# -- in the child
+def _processor_seconds(path: str) -> float:
+    fields = Path(path).read_bytes().rpartition(b")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def _work_done(orders: _Orders, beat: float) -> float:
+    """It grows while threads other than the loop's compute. Without /proc, the worker's reports stand in for that."""
+    try:
+        total = _processor_seconds(f"/proc/{orders.worker}/stat")
+        return total - _processor_seconds(f"/proc/{orders.worker}/task/{orders.loop_thread}/stat")
+    except OSError:
+        return beat
+
+
+async def _keep(orders: _Orders) -> None:
+    times, pause = _times(orders.shared), min(orders.ttl / LOOKS_PER_TTL, LOOK_SECONDS_MAX)
+    silence_max = max(SILENT_TTLS * orders.ttl, SILENT_SECONDS_MIN)
+    done = _work_done(orders, times[_BEAT])
+    async with orders.kv as kv:
+        while os.getppid() == orders.worker:
+            await asyncio.sleep(pause)
+            before, done, now = done, _work_done(orders, times[_BEAT]), _clock()
+            computing = done - before > COMPUTING_SHARE * pause and now - times[_BEAT] < silence_max
+            if orders.always or computing or now - times[_DEBUGGED] < orders.ttl:
+                try:
+                    await kv.renew_lease(orders.lease, timeout=orders.ttl / 3)
+                    times[_RENEWED] = now
+                except LeaseNotFound:
+                    return
+                except KVError:
+                    continue
+
+
+async def _keep_connecting(orders: _Orders) -> None:
+    while os.getppid() == orders.worker:
+        with suppress(KVError):  # the store is unavailable
+            return await _keep(orders)
+        await asyncio.sleep(LOOK_SECONDS_MAX)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager signals every process, and the worker then drains
+    asyncio.run(_keep_connecting(_Orders(*pickle.load(sys.stdin.buffer))))

@@ -1,0 +1,189 @@
+"""Context managers around steps and workers, and Django's connections around work on threads."""
+
+import asyncio
+import contextvars
+import subprocess
+import sys
+import threading
+from contextlib import asynccontextmanager, contextmanager, suppress
+
+import click
+import pytest
+
+from kvstore.cli.server.worker_modules import load_hooks
+from kvstore.testing import ThreadedCluster
+from kvstore.workflows import RunFailed, Worker, step, workflow
+from tests.workflows.simulated import job, simulated
+
+TENANT = contextvars.ContextVar("tenant", default=None)
+
+
+@step(retries=1, backoff=0)
+async def on_loop(fails):
+    if fails:
+        raise KeyError
+    return TENANT.get()
+
+
+@step
+def on_thread():
+    return [TENANT.get(), threading.current_thread().name]
+
+
+@step(transactional=True)
+async def in_transaction(txn):
+    return TENANT.get()
+
+
+@workflow
+async def flow(fails=False):
+    return [await on_loop(fails), (await on_thread())[0], await in_transaction()]
+
+
+@contextmanager
+def plain_hook(context):
+    token = TENANT.set(context.step)
+    with suppress(KeyError):
+        yield
+    TENANT.reset(token)
+
+
+@asynccontextmanager
+async def async_hook(context):
+    await asyncio.sleep(0.01)
+    with plain_hook(context):
+        yield
+
+
+@simulated
+async def test_a_hook_surrounds_every_kind_of_step_and_hides_no_failure(cluster, kv, runs):
+    for hook in (plain_hook, async_hook):
+        async with Worker(kv, [flow], around_step=hook):
+            assert await runs.result(await runs.start(flow)) == ["on_loop", "on_thread", "in_transaction"]
+            with pytest.raises(RunFailed, match="KeyError"):
+                await runs.result(await runs.start(flow, True))
+
+
+@simulated
+async def test_a_hook_that_raises_fails_the_attempt(cluster, kv, runs):
+    @contextmanager
+    def flaky():
+        attempts.append(1)
+        if len(attempts) == 1:
+            raise ConnectionError
+        yield
+
+    attempts = []
+    async with Worker(kv, [job], around_step=flaky):
+        await runs.result(run_id := await runs.start(job, 0))
+    assert (await runs.describe(run_id)).timeline[0].attempts == 2
+
+
+@simulated
+async def test_a_lifespan_that_raises_leaves_no_worker(cluster, kv, runs):
+    @asynccontextmanager
+    async def lifespan():
+        raise ConnectionError
+        yield
+
+    with pytest.raises(ConnectionError):
+        await Worker(kv, [job], lifespan=lifespan).__aenter__()
+    assert await kv.count(prefix="workflows/workers/") == 0
+
+
+@simulated
+async def test_what_is_not_a_hook_is_refused(cluster, kv, runs):
+    def undecorated():
+        yield
+
+    for hook in (undecorated, 7, lambda one, two: None):
+        with pytest.raises(TypeError, match="around_step must"):
+            Worker(kv, [job], around_step=hook)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(1) as running:
+        yield running
+
+
+def test_hooks_of_a_blocking_client_share_tasks_threads_and_variables(cluster):
+    @asynccontextmanager
+    async def lifespan(worker):
+        token = TENANT.set("from the lifespan")
+        async with asyncio.TaskGroup():
+            events.append(("open", worker.id))
+            yield
+        TENANT.reset(token)
+        events.append(("close", worker.id))
+
+    @contextmanager
+    def around_step():
+        events.append(threading.current_thread().name)
+        yield
+
+    @workflow
+    async def threaded():
+        return await on_thread()
+
+    events = []
+    with cluster.sync_client() as kv, Worker(kv, [threaded], lifespan=lifespan, around_step=around_step) as worker:
+        assert worker.runs.result(worker.runs.start(threaded)) == ["from the lifespan", "kvstore-step"]
+    assert events == [("open", None), "kvstore-step", ("close", None)]
+
+
+def test_the_command_finds_hooks_but_not_that_of_a_web_application(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    sources = {
+        "hooked": "def around_step(context): ...\ndef lifespan(worker): ...",
+        "hooked_web": "def lifespan(app): ...",
+        "hooked_twice": "def lifespan(): ...",
+    }
+    for name, source in sources.items():
+        (tmp_path / f"{name}.py").write_text(source)
+    first, web, second = (str(tmp_path / f"{name}.py") for name in sources)
+    assert [hook.__module__ for hook in load_hooks([first, web]).values()] == ["hooked"] * 2
+    assert "not using hooked_web.lifespan" in capsys.readouterr().err
+    with pytest.raises(click.UsageError, match="two modules define lifespan"):
+        load_hooks([first, second])
+
+
+DJANGO = """
+import sys, threading
+import django
+from django.conf import settings
+from django.db import connection
+from kvstore.client import SyncClient
+from kvstore.recipes import Queue
+from kvstore.workflows import Worker, step, workflow
+
+def query(*_):
+    with connection.cursor() as cursor:
+        cursor.execute("select 1")
+    connection.connection.close()  # as when the database restarts
+    handled.release()
+
+@step(retries=0)
+def unconfigured(): ...
+
+@workflow
+async def report(configured):
+    await (step(query, retries=0) if configured else unconfigured)()
+
+handled = threading.Semaphore(0)
+with SyncClient(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
+    worker.runs.result(worker.runs.start(report, False))
+    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[2]}})
+    django.setup()
+    queue = Queue(kv, "reports", max_attempts=1)
+    with queue.consume(query):
+        for _ in range(3):
+            worker.runs.result(worker.runs.start(report, True))
+            queue.enqueue("a")
+            assert handled.acquire(timeout=60) and handled.acquire(timeout=60)
+"""
+
+
+@pytest.mark.slow
+def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_path):
+    subprocess.run([sys.executable, "-c", DJANGO, cluster.endpoints[0], tmp_path / "app.db"], check=True)

@@ -1,0 +1,181 @@
+"""Limits keep the order of runs, invert no priority, hold no begun run, and notice a wait that cannot end."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from jepsen import simulate
+from kvstore.workflows import RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
+from tests.workflows.simulated import job, metric, reach, simulated, work
+from tests.workflows.test_limits import all_clean, gated, queued
+
+
+@pytest.mark.parametrize("priority", [0, 5])
+def test_runs_of_one_key_begin_in_order_beside_full_and_foreign_workers(priority):
+    async def main(cluster):
+        @step
+        async def apply(account, number):
+            applied.setdefault(account, []).append(number)
+
+        @workflow(concurrency=1, limit_key=lambda account: account)
+        async def event(account, number):
+            await apply(account, number)
+
+        @workflow
+        async def unrelated():
+            pass
+
+        async def send(account):
+            started = []
+            for number in range(4):
+                kind = "event" if number % 2 else event  # these are due under different versions
+                started.append(await runs.start(kind, account, number, priority=priority))
+                await asyncio.sleep(0.005)
+            for run_id in started:
+                await runs.result(run_id)
+
+        applied = {}
+        async with (
+            cluster.client() as kv,
+            Worker(kv, [event]),
+            Worker(kv, [unrelated]),
+            Worker(kv, [event, job], concurrency=1, shutdown_timeout=0),
+        ):
+            runs = Workflows(kv)
+            await reach(cluster, runs, await runs.start(job, 3600), "running")
+            await asyncio.gather(*map(send, range(8)))
+            assert applied == {account: [0, 1, 2, 3] for account in range(8)}
+            await all_clean(cluster, kv)
+
+    simulate(main, seeds=1, faults=False)
+
+
+@pytest.mark.parametrize("holder_is_running", [False, True])
+def test_a_holder_takes_the_priority_of_the_run_that_waits_for_it(holder_is_running):
+    @workflow(concurrency=1)
+    async def account(seconds):
+        await work(seconds)
+        await sleep(3)
+
+    async def main(cluster):
+        async with cluster.client() as kv, Worker(kv, [account, job], concurrency=2, shutdown_timeout=0):
+            runs = Workflows(kv)
+            await runs.start(account, 2 * holder_is_running, id="low", priority=-1)
+            await reach(cluster, runs, "low", "running" if holder_is_running else "waiting")
+            await asyncio.gather(*(runs.start(job, 1) for _ in range(60)))
+            await runs.result(await runs.start(account, 0, priority=100))
+            assert len(await runs.list(name="job", status="completed")) < 30
+
+    simulate(main, seeds=1, faults=False)
+
+
+@simulated
+async def test_a_new_limit_holds_no_run_that_has_begun(cluster, kv, runs):
+    def deployed(**options):
+        @workflow(on_error="pause", **options)
+        async def order():
+            compensate(work, 0)
+            if await wait_signal("go") == "bug" and not options:
+                raise KeyError
+
+        return order
+
+    async with Worker(kv, [deployed()]):
+        for run_id in ("signalled", "cancelled", "paused"):
+            await reach(cluster, runs, await runs.start("order", id=run_id), "waiting")
+        await runs.signal("paused", "go", "bug")
+        await reach(cluster, runs, "paused", "paused")
+    async with Worker(kv, [deployed(concurrency=1)]):
+        await reach(cluster, runs, await runs.start("order", id="holder"), "waiting")
+        await queued(cluster, runs, await runs.start("order", id="new"))
+        await runs.signal("signalled", "go")
+        await runs.cancel("cancelled")
+        await runs.retry("paused")
+        for run_id, status in (("signalled", "completed"), ("cancelled", "cancelled"), ("paused", "completed")):
+            await reach(cluster, runs, run_id, status)
+        assert (await runs.describe("new")).status == "pending"
+
+
+@simulated
+async def test_a_failed_run_that_its_limit_key_paused_still_queues(cluster, kv, runs):
+    async with Worker(kv, [gated([], concurrency=1)]):
+        await runs.signal("failed", "go", "fail", start=("gated", "a"))
+        await reach(cluster, runs, "failed", "failed")
+        await reach(cluster, runs, await runs.start("gated", "b"), "waiting")
+    async with Worker(kv, [gated([], concurrency=1, limit_key=lambda label: 1 / 0)]):
+        await runs.retry("failed")
+        await reach(cluster, runs, "failed", "paused")
+    async with Worker(kv, [gated([], concurrency=1)]):
+        await runs.retry("failed")
+        await asyncio.sleep(5)
+        await queued(cluster, runs, "failed")
+
+
+def folders(concurrency):
+    @workflow(concurrency=concurrency)
+    async def folder(route):
+        if route:
+            await wait_signal("go")
+            await {"direct": folder, "plain": plain, "other": other}[route](None)
+
+    @workflow
+    async def plain(_):
+        await asyncio.gather(folder(None), work(20))
+
+    @workflow(concurrency=1)
+    async def other(_):
+        await folder(None)
+
+    return [folder, plain, other]
+
+
+@pytest.mark.parametrize(("route", "roots"), [("direct", 2), ("direct", 40), ("plain", 2), ("other", 2)])
+def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots):
+    async def main(cluster):
+        async def paused():
+            return await runs.list(status="paused")
+
+        async with cluster.client() as kv:
+            runs = Workflows(kv)
+            async with Worker(kv, folders(2)):
+                ids = [await runs.start("folder", route) for _ in range(roots)]
+                await reach(cluster, runs, ids[1], "waiting")
+                for run_id in ids:
+                    await runs.signal(run_id, "go")
+                await asyncio.sleep(60)
+                (child,) = await paused()
+                with pytest.raises(RunPaused, match="Deadlock: the run needs a slot of workflow"):
+                    await runs.result(child.id)
+            async with Worker(kv, folders(100)):
+                await runs.retry(child.id)
+                for run_id in ids:
+                    await runs.result(run_id)
+                await all_clean(cluster, kv)
+
+    simulate(main, seeds=1, faults=False)
+
+
+@simulated
+async def test_a_child_waits_while_any_holder_can_still_finish(cluster, kv, runs):
+    async with Worker(kv, folders(2)):
+        ids = [await runs.start("folder", "direct") for _ in range(2)]
+        await reach(cluster, runs, ids[1], "waiting")
+        await runs.signal(ids[0], "go")
+        await asyncio.sleep(60)
+        await runs.cancel(ids[1])
+        await runs.result(ids[0])
+        await all_clean(cluster, kv)
+
+
+@simulated
+async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, runs):
+    @workflow(cron="*/10 * * * * *", overlap="skip")
+    async def report():
+        await sleep(25)
+
+    async with Worker(kv, [report]) as one, Worker(kv, [report]) as two:
+        await asyncio.sleep(100)
+    started = sorted(round(run.created_at) for run in await runs.list())
+    assert [later - earlier for earlier, later in itertools.pairwise(started)] in ([30, 30], [30, 30, 30])
+    assert metric(one, "cron_skipped_total") + metric(two, "cron_skipped_total") == 10 - len(started)
