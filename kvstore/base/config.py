@@ -117,7 +117,7 @@ class NodeConfig:
     defrag_seconds: float = 3_600  # the least pause between automatic defragmentations; 0 = only on a full disk
     slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
     start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining
-    dashboard_writes: bool = False  # allow editing keys in the dashboard
+    dashboard_writes: bool = False  # allow editing keys and controlling runs in the dashboard
     allowed_origins: tuple[str, ...] = ()  # web origins that may use the API, besides the node's own
     dead_after_seconds: int = DEAD_AFTER_SECONDS  # used at bootstrap; afterwards a cluster setting
     gossip_ms: int = 1_000  # probe interval; other gossip timings derive from it

@@ -1,6 +1,7 @@
 """Runs a handler for each message of a queue, and keeps the message hidden while it runs.
 
-Invariant: a slot claims a message only when it is free, and is free only when its handler has ended.
+Invariant: a slot claims a message only when it is free, and is free only when its handler has ended. A thread that
+           exceeds its timeout is replaced instead, but each slot leaves at most one behind.
 Invariant: a message is acknowledged only if its handler returned without having seen that it was lost.
 """
 
@@ -19,9 +20,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from prometheus_client import CollectorRegistry
+
 from kvstore.client import Client, KVError
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import recycled_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.tasks import first, spawn, stop
@@ -63,19 +67,26 @@ class ConsumerLoop(Resource[C]):
         handler: Handler,
         concurrency: int,
         shutdown_timeout: float,
+        timeout: float | None = None,
+        registry: CollectorRegistry | None = None,
     ) -> None:
         super().__init__(kv)
         self._source = source
         self._handler = _checked_handler(handler)
         self._concurrency = checked_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._shutdown_timeout = checked_seconds("shutdown_timeout", shutdown_timeout)
+        self._timeout = None if timeout is None else checked_seconds("timeout", timeout, 0.001)
+        if not isinstance(registry, CollectorRegistry | None):
+            raise TypeError(f"registry must be a CollectorRegistry of prometheus_client, not {registry!r:.60}")
+        self._registry = registry or CollectorRegistry()
         self._slots: _Slots | None = None
 
     async def _open(self, kv: Client) -> None:
         source = await self._source(kv)
         if self._slots is not None:
             raise RuntimeError("this consumer loop is already running")
-        self._slots = _Slots(kv, source, self._handler, self._concurrency)
+        metrics = ConsumerMetrics(self._registry, source.name)
+        self._slots = _Slots(kv, source, self._handler, self._concurrency, self._timeout, metrics)
 
     async def _close(self, kv: Client) -> None:
         slots, self._slots = self._slots, None
@@ -84,22 +95,29 @@ class ConsumerLoop(Resource[C]):
 
 
 class _Slots:
-    def __init__(self, kv: Client, source: Source, handler: Handler, count: int) -> None:
+    def __init__(
+        self, kv: Client, source: Source, handler: Handler, count: int, timeout: float | None, metrics: ConsumerMetrics
+    ) -> None:
+        self._timeout = timeout
+        self._metrics = metrics
         self._kv = kv
         self._source = source
         self._handler = handler
         self._loop = asyncio.get_running_loop()
-        self._threads = None if _is_async(handler) else ThreadPoolExecutor(count, "kvstore-handler")
+        self._threads = None if _is_async(handler) else ThreadPoolExecutor(2 * count, "kvstore-handler")
         self._claims = asyncio.Semaphore(CLAIMS_MAX)
         self._busy: dict[int, Message] = {}  # by slot
+        self._left_behind: dict[int, asyncio.Task[BaseException | None]] = {}  # by slot: the thread's last handler
         self._closing = False
         self._expired = self._loop.create_future()  # done when the shutdown timeout has passed
         self._reported: dict[str, float] = {}
         self._tasks = [spawn(self._serve(slot)) for slot in range(count)]
+        metrics.slots.inc(count)
 
     async def close(self, timeout: float) -> None:
         """A cancellation skips the rest of `timeout`."""
         self._closing = True
+        self._metrics.slots.dec(len(self._tasks))
         for slot, task in enumerate(self._tasks):
             if slot not in self._busy:
                 task.cancel()
@@ -113,7 +131,7 @@ class _Slots:
             finally:
                 if self._threads is not None:
                     self._threads.shutdown(wait=False, cancel_futures=True)
-                await stop(*self._tasks, undone)
+                await stop(*self._tasks, *self._left_behind.values(), undone)
 
     async def _serve(self, slot: int) -> None:
         while not self._closing:
@@ -121,51 +139,90 @@ class _Slots:
                 message = await self._persist("claim", self._source.claim)
             assert message is not None
             self._busy[slot] = message
+            outcome, overran = "lost", None
             try:
-                await self._deliver(message)
+                with self._metrics.running.track_inprogress():
+                    outcome, overran = await self._deliver(message)
             except ClaimLost:
                 self._warn(message, "lost its claim")
             finally:
                 del self._busy[slot]
+                self._metrics.messages[outcome].inc()
+            if overran is not None:
+                await self._leave_behind(slot, overran)
 
-    async def _deliver(self, message: Message) -> None:
+    async def _leave_behind(self, slot: int, handling: asyncio.Task[BaseException | None]) -> None:
+        if (earlier := self._left_behind.get(slot)) is not None and not earlier.done():
+            log.error("queue %r: a slot waits for two handlers that have exceeded their timeout", self._source.name)
+            try:
+                await first(earlier, handling, self._expired)
+            except asyncio.CancelledError:
+                handling.cancel()
+                raise
+        if not handling.done():
+            self._left_behind[slot] = handling
+
+    async def _deliver(self, message: Message) -> tuple[str, asyncio.Task[BaseException | None] | None]:
+        """The outcome, and the handler if its thread has exceeded the timeout."""
         if message.deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
             await self._persist("extend", partial(self._source.extend, message))
+        began, overran = self._loop.time(), None
         handling, extending = spawn(self._call(message)), spawn(self._keep_hidden(message))
         try:
-            await first(handling, extending, self._expired)
-            if extending.done() and (
-                self._threads or message.handling.settling
-            ):  # a handler that settled it may finish
-                await first(handling, self._expired)
+            await first(handling, extending, self._expired, timeout=self._timeout)
+            if extending.done() and (self._threads or message.handling.settling):  # one that settled it may finish
+                left = None if self._timeout is None else began + self._timeout - self._loop.time()
+                await first(handling, self._expired, timeout=left)
+            gone = extending.done() and not (self._threads or message.handling.settling)
+            timed_out = not (handling.done() or self._expired.done() or gone)
             if not handling.done():
                 message.handling.overdue = message.handling.abandoned = True
-                if self._threads:
+                if not self._threads:
+                    handling.cancel()
+                    await first(handling)
+                elif timed_out:
+                    overran = handling
+                else:
                     self._warn(message, "is still being handled, and returns after its visibility timeout")
-                    return
-                handling.cancel()
-                await first(handling)
+                    return "lost", None
         finally:
-            handling.cancel()
+            self._metrics.seconds.observe(self._loop.time() - began)
             extending.cancel()
-        error = None if handling.cancelled() else handling.result()
-        await self._settle(message, error, abandoned=message.handling.abandoned or handling.cancelled())
+            if overran is None:
+                handling.cancel()
+        error: BaseException | None
+        if timed_out:
+            self._metrics.timeouts.inc()
+            error = TimeoutError(f"the handler took longer than {self._timeout:g} s")
+        else:
+            error = None if handling.cancelled() else handling.result()
+        try:
+            return await self._settle(
+                message, error, abandoned=message.handling.abandoned or handling.cancelled()
+            ), overran
+        except ClaimLost:
+            self._warn(message, "lost its claim")
+            return "lost", overran
 
-    async def _settle(self, message: Message, error: BaseException | None, *, abandoned: bool) -> None:
+    async def _settle(self, message: Message, error: BaseException | None, *, abandoned: bool) -> str:
         by_handler, source = message.handling.settling, self._source
         try:
             if error is not None:
                 self._warn(message, "failed", error)
                 text = "".join(traceback.format_exception_only(error)).strip()
-                if not await self._persist("reject", partial(source.nack, message, text)):
-                    log.error("queue %r: message %s is now a dead letter", source.name, message.id)
-            elif abandoned:
+                if await self._persist("reject", partial(source.nack, message, text)):
+                    return "retried"
+                log.error("queue %r: message %s is now a dead letter", source.name, message.id)
+                return "dead"
+            if abandoned:
                 await self._persist("release", partial(source.release, message))
-            else:
-                await self._persist("acknowledge", partial(source.ack, message))
+                return "released"
+            await self._persist("acknowledge", partial(source.ack, message))
+            return "acknowledged"
         except ClaimLost:
             if not by_handler:
                 raise
+            return "settled"
 
     async def _call(self, message: Message) -> BaseException | None:
         """Return the handler's exception. Not even SystemExit may end the client's event loop."""
@@ -208,6 +265,7 @@ class _Slots:
             except ClaimLost:
                 raise
             except Exception as error:
+                self._metrics.errors.inc()
                 if self._loop.time() - self._reported.get(action, -math.inf) >= REPORT_SECONDS:
                     self._reported[action] = self._loop.time()
                     trace = None if isinstance(error, KVError) else error

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
+from prometheus_client import CollectorRegistry
+
 from kvstore.client import (
     Client,
     Compare,
@@ -139,13 +141,22 @@ class Queue(Recipe[C]):
         marker = TimedPut(0, seen, id.encode(), round(self._dedup_window * 1_000))
         return (await _create(kv, marker, *puts)).decode()
 
-    def consume(self, handler: Handler, *, concurrency: int = 1, shutdown_timeout: float = 20) -> ConsumerLoop[C]:
+    def consume(
+        self,
+        handler: Handler,
+        *,
+        concurrency: int = 1,
+        shutdown_timeout: float = 20,
+        timeout: float | None = None,
+        registry: CollectorRegistry | None = None,
+    ) -> ConsumerLoop[C]:
         """A context manager that calls `handler(message)` in the background, for up to `concurrency` messages at once.
 
         A plain function runs in a thread. The message stays hidden while it runs, and is acknowledged if it returns
-        or rejected if it raises. Leaving the block gives handlers `shutdown_timeout` seconds to finish.
+        or rejected if it raises or exceeds `timeout`. Leaving the block gives handlers `shutdown_timeout` seconds to
+        finish. The loop adds its metrics to a Prometheus `registry`.
         """
-        return ConsumerLoop(self._kv, self._source, handler, concurrency, shutdown_timeout)
+        return ConsumerLoop(self._kv, self._source, handler, concurrency, shutdown_timeout, timeout, registry)
 
     @bridged
     async def claim(

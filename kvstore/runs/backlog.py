@@ -1,48 +1,56 @@
-"""Finds runs that make no progress, with bounded reads, for `kvctl doctor`."""
+"""Finds runs that make no progress, for `kvctl doctor`."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from typing import NamedTuple
 
-from kvstore.runs import queries
+from kvstore.runs import census, queries
+from kvstore.runs.census import KeyStore
 from kvstore.runs.keys import PARTITIONS, ROOT, prefix_end
+from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run, try_decode
 from kvstore.runs.store import Store
-from kvstore.runs.views import RunPage
 
 QUEUES_MAX = 100  # per index: one for each name and version that has keys in it
-PAUSED_MAX = 100
 _INDEXES = (b"due", b"first", b"future")
 
 
 class Backlog(NamedTuple):
-    paused: RunPage  # it has a cursor if older ones were not read
+    paused: Counter[str]  # by workflow
+    all_paused: bool  # False if there is no index, and older runs were not read
+    at_gates: Counter[str]  # the runs that wait for limits, by workflow
+    at_steps: Counter[str]  # and by step
     oldest: list[Run]  # the first due run of each queue
     served: frozenset[str]  # the workflows of the registered workers
     all_queues: bool  # False if an index has more than QUEUES_MAX
 
 
-async def survey(store: Store, *, seconds: float = math.inf) -> Backlog:
-    """Paused runs have no index, so the search for them goes back from the newest run for about `seconds`."""
+async def survey(store: KeyStore, *, seconds: float = math.inf) -> Backlog:
+    """Until paused runs have an index, the search for them goes back from the newest run for about `seconds`."""
     indexes = [b"%s%02d/%s/" % (ROOT, partition, name) for partition in range(PARTITIONS) for name in _INDEXES]
-    paused, workers, queues = await asyncio.gather(
-        _paused(store, seconds),
+    deadline = asyncio.get_running_loop().time() + seconds
+    counts, workers, queues = await asyncio.gather(
+        census.take(store),
         queries.workers(store),
         asyncio.gather(*(_first_due(store, prefix) for prefix in indexes)),
     )
+    indexed = counts.paused is not None and all(info.indexes for info in workers.values())
+    paused, all_paused = (counts.paused or Counter(), True) if indexed else await _search(store, deadline)
     served = frozenset(name for info in workers.values() for name in info.workflows)
-    return Backlog(paused, [run for runs, _ in queues for run in runs], served, all(whole for _, whole in queues))
+    oldest, all_queues = [run for runs, _ in queues for run in runs], all(whole for _, whole in queues)
+    return Backlog(paused, all_paused, counts.at_gates, counts.at_steps, oldest, served, all_queues)
 
 
-async def _paused(store: Store, seconds: float) -> RunPage:
-    loop = asyncio.get_running_loop()
-    deadline, cursor = loop.time() + seconds, None
+async def _search(store: Store, deadline: float) -> tuple[Counter[str], bool]:
+    paused, cursor = Counter[str](), None
     while True:
-        page = await queries.list_runs(store, status="paused", limit=PAUSED_MAX, cursor=cursor)
-        if page.runs or (cursor := page.cursor) is None or loop.time() >= deadline:
-            return page
+        page = await queries.list_runs(store, status="paused", limit=LIST_RUNS_MAX, cursor=cursor)
+        paused.update(run.name for run in page.runs)
+        if (cursor := page.cursor) is None or asyncio.get_running_loop().time() >= deadline:
+            return paused, cursor is None
 
 
 async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run], bool]:

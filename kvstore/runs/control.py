@@ -18,7 +18,7 @@ from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.runs.records import FINISHED, Message, Run, decode, encode
 from kvstore.runs.retry import plan_retry
 from kvstore.runs.store import Store, find, require
-from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, move, stored_keys, to_inbox, with_status
+from kvstore.runs.transitions import Plan, Stored, create, deliver, index_keys, move, stored_keys, with_status
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
@@ -77,7 +77,8 @@ async def signal(
             check_existing(start[0], (stored := found).data)
         else:
             _check_size("input", start[1], PAYLOAD_BYTES_MAX)
-            if await _commit(store, create(*start) | Plan([], [*to_inbox(keys, message), count])):
+            inbox = Plan([], [Put(0, key, encode(message)), Put(0, keys.wake, b""), count])
+            if await _commit(store, create(*start) | inbox):
                 return True
             continue
         if stored.run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):

@@ -73,7 +73,7 @@ class Review:
         self._slots = len(contents.slots)
         self._starts = [entry for entry in old.starts if entry[0] + self._period > now]
         if self._used and self._period:
-            self._starts = _compacted(sorted([*self._starts, (now + 1, len(self._used))]))  # `now` is rounded down
+            self._starts = compacted(sorted([*self._starts, (now + 1, len(self._used))]))  # `now` is rounded down
         self._timer = self._starts[-1][0] + self._period if self._starts else None  # to delete the state
 
     def plan(self, reminders: Sequence[bytes]) -> Plan:
@@ -161,7 +161,7 @@ class Review:
         return move(run, new)
 
 
-def _compacted(starts: list[tuple[int, int]]) -> list[tuple[int, int]]:
+def compacted(starts: list[tuple[int, int]]) -> list[tuple[int, int]]:
     """Merges the two closest entries into the later one, which errs on the side of the limit."""
     if len(starts) > HISTORY_MAX:
         at = min(range(1, len(starts)), key=lambda at: starts[at][0] - starts[at - 1][0])

@@ -17,11 +17,17 @@ workflows/PP/first/NAME/V/RANK/ID   the same for a run with a priority, once it 
 workflows/PP/future/TIME/ID         the same for a run with a priority, until it is due
 workflows/PP/held/WORKER/ID         empty; rewritten to notify the owner of a message
 workflows/PP/expiry/TIME/ID         empty; the finished run may be deleted from TIME on
+workflows/PP/paused/NAME/ID         empty; the run is paused
 workflows/PP/started/TIME/ID        the workflow's name, for listing
 workflows/PP/tag/DIGEST/TIME/ID     the same, for the runs with one tag
+workflows/paused-indexed            empty; see census.py
+workflows/steps/NAME/line/RANK/ID   Place, while the run waits for the step's limits
+workflows/steps/NAME/slot/ATTEMPT   empty, attached to the lease of the worker that runs the attempt
+workflows/steps/NAME/starts         GateState: the step's recent attempts
+workflows/steps/NAME/turn           empty; rewritten whenever a permit is taken or returned
 workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
 
-The keys of concurrency and rate limits are in gates.py.
+The keys of the limits of workflows are in gates.py.
 """
 
 from __future__ import annotations
@@ -37,6 +43,8 @@ from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX
 
 ROOT = b"workflows/"
 WORKERS = ROOT + b"workers/"
+STEPS = ROOT + b"steps/"
+PAUSED_INDEXED = ROOT + b"paused-indexed"
 PARTITIONS = 16
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
@@ -44,6 +52,7 @@ _TIMED = re.compile(
     rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|expiry|future|gate|started|tag/[^/]+)/"
     rb"|first/[^/]+/[^/]+/\d{7})(\d{14})/([^/]+)"
 )
+_LINE = re.compile(rb"workflows/steps/([^/]+)/line/.+")
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -111,6 +120,10 @@ def expiry_prefix(partition: int) -> bytes:
     return b"%s%02d/expiry/" % (ROOT, partition)
 
 
+def paused_prefix(partition: int) -> bytes:
+    return b"%s%02d/paused/" % (ROOT, partition)
+
+
 def started_prefix(partition: int) -> bytes:
     return b"%s%02d/started/" % (ROOT, partition)
 
@@ -135,6 +148,28 @@ def parse_held(key: bytes) -> tuple[str, str] | None:
     if (match := _HELD.fullmatch(key)) and (worker := unescape(match[1])) and (run_id := unescape(match[2])):
         return worker, run_id
     return None
+
+
+def step_in_line(key: bytes) -> str | None:
+    """The step whose line the key belongs to, if any."""
+    return unescape(match[1]) if (match := _LINE.fullmatch(key)) else None
+
+
+class StepKeys:
+    """The keys of one step's limits."""
+
+    def __init__(self, name: str) -> None:
+        prefix = STEPS + escape_name(name, "step name") + b"/"
+        self.line = prefix + b"line/"
+        self.slots = prefix + b"slot/"
+        self.starts = prefix + b"starts"
+        self.turn = prefix + b"turn"
+
+    def place(self, priority: int, time: int, run_id: str) -> bytes:
+        return self.line + rank(priority) + stamp(time) + b"/" + escape(run_id)
+
+    def slot(self, attempt: str) -> bytes:
+        return self.slots + attempt.encode()
 
 
 class RunKeys:
@@ -190,6 +225,9 @@ class RunKeys:
 
     def expiry(self, time: int) -> bytes:
         return expiry_prefix(self.partition) + stamp(time) + b"/" + self._id
+
+    def paused(self, name: str) -> bytes:
+        return paused_prefix(self.partition) + escape_name(name) + b"/" + self._id
 
     def tagged(self, name: str, value: str, time: int) -> bytes:
         return tag_prefix(self.partition, name, value) + stamp(time) + b"/" + self._id

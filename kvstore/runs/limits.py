@@ -17,6 +17,7 @@ ERROR_CHARACTERS_MAX = 4_000  # for the message, and again for the traceback
 LIST_RUNS_MAX = 1_000
 PRIORITY_MAX = 1_000_000  # and its negative is the minimum
 CONCURRENCY_LIMIT_MAX = 10_000
+STEP_CONCURRENCY_MAX = 1_000  # each attempt reads the slots
 RATE_LIMIT_STARTS_MAX = 1_000_000
 DELAY_SECONDS_MAX = 10 * 365 * 86_400
 TIME_MAX = 10**14 - 1  # in the year 5138

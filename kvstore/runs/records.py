@@ -166,7 +166,7 @@ class Owner(Record, frozen=True):
 
 
 class Limit(Record, frozen=True):
-    """The limits of one version of a workflow, per limit key. 0 = none."""
+    """The limits of a step, or of one version of a workflow per limit key. 0 = none."""
 
     concurrency: int = 0
     starts: int = 0  # in any `period`
@@ -179,6 +179,7 @@ class WorkerInfo(Record, frozen=True):
     concurrency: int = 0
     limits: dict[str, dict[int, Limit]] = {}  # by workflow and version
     origins: dict[str, tuple[str, ...]] = {}  # by workflow: see Run
+    indexes: bool = False  # it indexes the runs that it pauses, as workers do since 0.5.0
 
 
 R = TypeVar("R", bound=Record)

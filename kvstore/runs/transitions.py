@@ -1,6 +1,6 @@
 """The conditions and writes that change a run's status. These functions perform no I/O.
 
-Invariant: a run's due, held, owner, expiry and gate keys follow from its record. `move` writes them in one transaction.
+Invariant: a run's due, held, owner, expiry, paused and gate keys follow from its record. `move` writes them together.
 Invariant: the record of a running run changes only together with the removal of its owner key, or by its owner.
 Invariant: no message is lost. `deliver` writes the message and the wake key, provided that the record is unchanged.
   - A waiting run becomes pending in the same transaction.
@@ -60,6 +60,8 @@ def stored_keys(run: Run) -> dict[bytes, bytes]:
         values[due_key(keys, run, run.due_at)] = data
     if run.expires_at is not None:
         values[keys.expiry(run.expires_at)] = b""
+    if run.status == "paused":
+        values[keys.paused(run.name)] = b""
     return values
 
 
@@ -190,17 +192,19 @@ def message_key(keys: RunKeys, message: Message) -> bytes:
     return keys.signal(message.id) if message.kind == "signal" else keys.child(message.id)
 
 
-def to_inbox(keys: RunKeys, message: Message) -> list[TxnOperation]:
-    return [Put(0, message_key(keys, message), encode(message)), Put(0, keys.wake, b"")]
-
-
 def deliver(target: Stored, message: Message) -> Plan:
     """Add a message to the inbox, and wake the run. If the condition fails, read the record again."""
-    run, now = target.run, message.sent_at
-    keys = RunKeys(run.id)
-    then = to_inbox(keys, message)
+    plan = wake(target, message.sent_at, paused=message.kind == "cancel")
+    plan.then.insert(0, Put(0, message_key(RunKeys(target.run.id), message), encode(message)))
+    return plan
+
+
+def wake(target: Stored, now: int, *, paused: bool = False) -> Plan:
+    """Make the run look again at what it waits for. `paused` also wakes a paused run."""
+    run, keys = target.run, RunKeys(target.run.id)
+    then: list[TxnOperation] = [Put(0, keys.wake, b"")]
     if run.status == "running":
         then.append(Put(0, keys.held(run.worker), b""))
-    elif run.status == "waiting" or (run.status == "paused" and message.kind == "cancel"):
+    elif run.status == "waiting" or (run.status == "paused" and paused):
         then += move(run, with_status(run, "pending", now, due_at=now))
     return Plan([target.unchanged()], then)

@@ -26,14 +26,14 @@ from typing import (
 
 from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
-from kvstore.runs.limits import TIME_MAX
+from kvstore.runs.limits import STEP_CONCURRENCY_MAX, TIME_MAX
 from kvstore.runs.records import Entry, Run
 from kvstore.workflows import methods, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
-from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest
+from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest, limit_of
 from kvstore.workflows.values import failures
 from kvstore.workflows.values.copies import copy_arguments
 from kvstore.workflows.values.payload import Payloads, Signature
@@ -231,6 +231,8 @@ class Step(_Definition, Generic[P, R]):
         heartbeat_timeout: Duration | None = None,
         no_retry: Errors = (),
         transactional: bool = False,
+        concurrency: int | None = None,
+        rate_limit: RateLimit | None = None,
     ) -> None:
         super().__init__(function, name, "step")
         self.retries = _count(retries, "retries")
@@ -243,6 +245,8 @@ class Step(_Definition, Generic[P, R]):
         if not all(isinstance(one, type) and issubclass(one, Exception) for one in self.no_retry):
             raise TypeError(f"no_retry must be an exception class or a tuple of them, not {no_retry!r:.60}")
         self.transactional = transactional
+        limited = (concurrency, rate_limit) != (None, None)
+        self.limit = limit_of(concurrency, rate_limit, STEP_CONCURRENCY_MAX) if limited else None
         self.threaded = not transactional and not inspect.iscoroutinefunction(self.function)
         self.function = testing.with_context(self.function, self.name)
 
@@ -309,6 +313,8 @@ class StepOptions(TypedDict, total=False):
     timeout: Duration | None
     heartbeat_timeout: Duration | None
     no_retry: Errors
+    concurrency: int | None
+    rate_limit: RateLimit | None
 
 
 class _StepDecorator(Protocol):
@@ -364,6 +370,9 @@ def step(function: Any = None, /, **options: Any) -> Any:
     A failed attempt is repeated `retries` times (3), unless it raised one of `no_retry`. The pause starts at `backoff`
     (0.5 s) and doubles. `timeout` limits each attempt, and `heartbeat_timeout` the time between its calls of
     `current().heartbeat()`. The workflow receives the last exception.
+
+    Across all workers, at most `concurrency` attempts run at once, and with `rate_limit=(n, seconds)` at most n begin
+    in any such period. Steps that have the same name share these limits.
 
     A `transactional` step runs on the event loop, and gets a Transaction as its first argument. Its writes commit with
     its journal entry, exactly once.

@@ -1,4 +1,4 @@
-"""The concurrency and rate limits that a workflow declares."""
+"""The concurrency and rate limits that a workflow or a step declares."""
 
 from __future__ import annotations
 
@@ -27,8 +27,7 @@ class Flow:
     ) -> None:
         if concurrency is None and rate_limit is None:
             raise ValueError("limit_key has no effect without concurrency or rate_limit")
-        slots = 0 if concurrency is None else _count(concurrency, "concurrency", CONCURRENCY_LIMIT_MAX)
-        self.limit = Limit(slots) if rate_limit is None else Limit(slots, *_rate(rate_limit))
+        self.limit = limit_of(concurrency, rate_limit)
         kinds = [kind for kind, value in (("concurrency", concurrency), ("rate", rate_limit)) if value]
         self.description = " or ".join(kinds) + " limit"
         self.key = key
@@ -43,6 +42,11 @@ class Flow:
         if self._names is not None:
             return digest(self.key(*(bound.arguments[name] for name in self._names)))
         return digest(self.key(*bound.args, **bound.kwargs))
+
+
+def limit_of(concurrency: int | None, rate_limit: RateLimit | None, most: int = CONCURRENCY_LIMIT_MAX) -> Limit:
+    slots = 0 if concurrency is None else _count(concurrency, "concurrency", most)
+    return Limit(slots) if rate_limit is None else Limit(slots, *_rate(rate_limit))
 
 
 def digest(key: object) -> str:

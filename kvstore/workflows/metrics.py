@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.runs.census import Census
 
 SECONDS = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 5, 30, 300, 3600)
+STEP_SERIES_MAX = 1_000
 STEP_OUTCOMES = ("completed", "retried", "failed")
 
 
@@ -33,8 +37,8 @@ class WorkerMetrics:
         def counter(name: str, meaning: str, *labels: str) -> Counter:
             return Counter(f"kvstore_worker_{name}", meaning, labels, registry=registry)
 
-        def gauge(name: str, meaning: str) -> Gauge:
-            return Gauge(f"kvstore_worker_{name}", meaning, registry=registry)
+        def gauge(name: str, meaning: str, *labels: str) -> Gauge:
+            return Gauge(f"kvstore_worker_{name}", meaning, labels, registry=registry)
 
         def histogram(name: str, meaning: str) -> Histogram:
             return Histogram(f"kvstore_worker_{name}", meaning, buckets=SECONDS, registry=registry)
@@ -63,6 +67,11 @@ class WorkerMetrics:
         self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")
         self.waiting_steps = gauge("steps_waiting_for_thread", "Plain steps that wait for a thread.")
         self.errors = counter("errors", "Failures of the worker's own operations, such as claims and watches.")
+        self._paused = gauge("paused_runs", "Paused runs. One worker of each workflow reports them.", "workflow")
+        self._at_gates = gauge("runs_at_limit", "Runs that wait for their workflow's limits; likewise.", "workflow")
+        self._at_steps = gauge("runs_at_step_limit", "Runs that wait for a step's limits. Use max, not sum.", "step")
+        self.on_scrape: Callable[[], object] = lambda: None  # any thread calls it
+        registry.register(_Scrapes(self))
         self._known_steps: set[str] = set()
         for name in workflows:
             self.stuck_runs.labels(name)
@@ -77,3 +86,24 @@ class WorkerMetrics:
                 self.steps.labels(name, one)
         self.steps.labels(name, outcome).inc()
         self.step_seconds.observe(seconds)
+
+    def show_census(self, census: Census | None, workflows: Iterable[str] = ()) -> None:
+        for gauge in (self._paused, self._at_gates, self._at_steps):
+            gauge.clear()
+        if census is None:
+            return
+        for name in workflows:
+            self._at_gates.labels(name).set(census.at_gates[name])
+            if census.paused is not None:
+                self._paused.labels(name).set(census.paused[name])
+        for name, count in census.at_steps.most_common(STEP_SERIES_MAX):
+            self._at_steps.labels(name).set(count)
+
+
+class _Scrapes(Collector):
+    def __init__(self, metrics: WorkerMetrics) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterable[Metric]:
+        self._metrics.on_scrape()
+        return ()

@@ -30,7 +30,7 @@ from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.operations import Put
 from kvstore.testing import LocalCluster
-from kvstore.workflows import Worker, Workflows, continue_as_new, publish, wait_signal, workflow
+from kvstore.workflows import Worker, Workflows, continue_as_new, publish, step, wait_signal, workflow
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
 from tests.api.sample_runs import invoice, order
 from tests.client.fake_guard import TOKEN, Guard
@@ -723,7 +723,55 @@ async def test_a_rejected_signal_shows_its_reason(look: Looker) -> None:
         await page.click("nav >> text=Workflows")
         await page.click("#runs a.key >> text=typo")
         await says(page, "#run-entries [data-status=rejected]", "cannot be read as int")
+        assert await page.is_hidden("#run-actions")  # without --dashboard-writes
         await page.close()
+
+
+@pytest.mark.slow
+async def test_a_run_is_signalled_retried_and_cancelled_where_allowed(look: Looker) -> None:
+    broken = [True]
+
+    @step(retries=0)
+    def ship(count: int) -> None:
+        if broken and broken.pop():
+            raise ValueError(f"cannot ship {count}")
+
+    @workflow
+    async def shipping() -> None:
+        await ship(await wait_signal("count", type=int))
+        await wait_signal("never")
+
+    async with secured(dashboard_writes=True) as api, api.cluster.client(token=token_of("root")) as kv:
+        await Workflows(kv).start(shipping, id="a/b")
+        page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows?run=a%2Fb", size=PHONE)
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await log_in(page, token_of("reader"))
+        await says(page, "#run-facts", "pending")
+        assert await page.is_hidden("#run-actions")
+        async with page.expect_event("load"):
+            await page.click("#logout")
+        await log_in(page, token_of("root"))
+        async with Worker(kv, [shipping]):
+            await page.fill("#run-signal-name", "count")
+            for value, answer in (("seven", "must be JSON"), (str(2**63 - 1), "Signal sent")):
+                await page.fill("#run-signal-value", value)
+                await page.press("#run-signal-value", "Enter")
+                await says(page, "#run-feedback", answer)
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            await says(page, "#run-error", f"cannot ship {2**63 - 1}")
+            await page.click("#run-error summary >> text=Traceback")
+            own, whole = await page.locator("#run-error pre").all_text_contents()
+            assert ("in ship" in own, "attempt.py" in own, "attempt.py" in whole) == (True, False, True)
+            assert await page.evaluate(CONTRAST) == []
+            await page.click("#run-retry")
+            await says(page, "#run-facts", "signal 'never'")
+            await page.click("#run-cancel")
+            await says(page, "#run-cancel", "Really cancel?")
+            assert not (await Workflows(kv).describe("a/b")).cancel_requested
+            await page.click("#run-cancel")
+            await says(page, "#run-facts", "cancelled")
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]
 
 
 @pytest.mark.slow

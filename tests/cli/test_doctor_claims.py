@@ -1,6 +1,7 @@
 """doctor, top, status and check claim only what they have checked, and blame only what is at fault."""
 
 import asyncio
+from collections import Counter
 
 import orjson
 import pytest
@@ -14,7 +15,6 @@ from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from kvstore.meta.replacement import Verdict
 from kvstore.runs.backlog import Backlog
-from kvstore.runs.views import RunPage
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.api.sample_cluster import SampleCluster
@@ -69,11 +69,11 @@ def test_what_was_read_in_part_is_skipped():
         gathering._note_unread(found)
         return [(one.checks[0], one.accepted) for one in found.skipped]
 
-    whole = Backlog(RunPage([], None), [], frozenset(), True)
+    whole = Backlog(Counter(), True, Counter(), Counter(), [], frozenset(), True)
     assert skipped(backlog=whole, keyspaces=[{"name": "default"}, {"name": "k8s", "kind": "etcd"}]) == []
     assert skipped(meta=None) == [("no_quorum", False)]
     assert skipped(led={}) == [("lagging", False)]
-    assert skipped(backlog=whole._replace(paused=RunPage([], "more"))) == [("runs_paused", False)]
+    assert skipped(backlog=whole._replace(all_paused=False)) == [("runs_paused", False)]
     assert skipped(backlog=whole._replace(all_queues=False)) == [("runs_unserved", False)]
     assert skipped(keyspaces=[{"name": "shop"}]) == [("runs_paused", True)]
 

@@ -9,14 +9,15 @@ from msgspec.structs import replace
 
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.meta.policy import Grant
-from kvstore.runs import backlog, queries, transitions
-from kvstore.runs.records import Failure
+from kvstore.runs import backlog, census, queries, transitions
+from kvstore.runs.keys import RunKeys, worker_key
+from kvstore.runs.records import Failure, WorkerInfo, encode
 from kvstore.runs.store import require
-from kvstore.workflows import Worker
+from kvstore.workflows import Worker, step, workflow
 from tests.cli.conftest import Kvctl
 from tests.cli.test_doctor import evidence
 from tests.service.secured import CREDENTIALS, credential, secured, token
-from tests.workflows.simulated import job, simulated
+from tests.workflows.simulated import job, metric, simulated
 
 
 async def store(kv, run_id, name, age, *, version=None, priority=0, paused=False):
@@ -81,7 +82,64 @@ async def test_the_survey_says_what_it_left_out(cluster, kv, runs):
     await asyncio.gather(*(store(kv, str(number), f"job-{number % 2}", number / 100) for number in range(300)))
     with mock.patch.multiple(queries, LIST_ROUNDS_MAX=1, ROUND_KEYS=4):
         hurried, whole = await backlog.survey(kv, seconds=0), await backlog.survey(kv)
-    assert hurried.paused.cursor and not hurried.paused.runs
-    assert [run.name for run in whole.paused.runs] == ["broken"] and whole.all_queues
+    assert not hurried.all_paused and not hurried.paused
+    assert whole.paused == {"broken": 1} and whole.all_paused and whole.all_queues
     with mock.patch.object(backlog, "QUEUES_MAX", 1):
         assert not (await backlog.survey(kv)).all_queues
+
+
+async def counts_of(kv):
+    gathered = evidence()
+    gathered.backlog = await backlog.survey(kv, seconds=0)
+    return [one.what for one in diagnose(gathered)]
+
+
+@simulated
+async def test_paused_and_limited_runs_are_counted_however_many_others_exist(cluster, kv, runs):
+    @step(rate_limit=(1, 3600))
+    async def rare():
+        pass
+
+    @workflow(concurrency=4)
+    async def limited():
+        await rare()
+
+    async with Worker(kv, [limited]) as worker:
+        await asyncio.gather(*(store(kv, f"old-{number}", "limited", 60, paused=True) for number in range(150)))
+        await asyncio.gather(*(runs.start(limited) for _ in range(45)))
+        await asyncio.sleep(5)
+        with mock.patch.multiple(queries, LIST_ROUNDS_MAX=1, ROUND_KEYS=1):
+            assert await counts_of(kv) == [
+                "keyspace default has 150 paused runs, of 'limited'",
+                "keyspace default has 40 runs waiting for the limits of workflow 'limited'",
+                "keyspace default has 4 runs waiting for the limits of step 'rare'",
+            ]
+        assert metric(worker, "paused_runs", workflow="limited") == 0  # the first scrape starts the count
+        await asyncio.sleep(1)
+        assert metric(worker, "paused_runs", workflow="limited") == 150
+        assert metric(worker, "runs_at_limit", workflow="limited") == 40
+        assert metric(worker, "runs_at_step_limit", step="rare") == 4
+
+
+@simulated
+async def test_the_count_stays_exact_beside_an_older_release(cluster, kv, runs):
+    async def pause_as_0_4(run_id):
+        await store(kv, run_id, "job", 0, version=9, paused=True)
+        await kv.delete(RunKeys(run_id).paused("job"))
+
+    async def paused():
+        await asyncio.sleep(1)
+        return (await backlog.survey(kv)).paused["job"]
+
+    await pause_as_0_4("before")
+    async with Worker(kv, [job]):
+        assert await paused() == 1
+        async with kv.lease(10) as lease:
+            await kv.put(worker_key("older"), encode(WorkerInfo(["other"])), lease=lease)
+            await pause_as_0_4("beside")
+            assert await paused() == 2
+        assert await paused() == 2
+        assert (await census.take(kv)).paused == {"job": 2}
+        await runs.retry("before")
+        await kv.put(RunKeys("before").paused("job"), b"")  # as an older client leaves it
+        assert await paused() == 1

@@ -8,12 +8,14 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from jepsen import simulate
 from kvstore.client import Client, Forbidden, Invalid
 from kvstore.recipes import Queue, QueueCounts, tasks
 from kvstore.recipes.partition import Partition
 from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 
 EMPTY = QueueCounts(0, 0, 0, 0)
 
@@ -301,3 +303,42 @@ def test_blocking_client():
         ):
             with pytest.raises(error):
                 call()
+
+
+def sample(registry, name, **labels):
+    return registry.get_sample_value(f"kvstore_consumer_{name}", {"queue": "q", **labels})
+
+
+@simulated
+async def test_a_handler_that_exceeds_its_timeout_fails_and_is_counted(cluster, kv):
+    async def handle(message):
+        await asyncio.sleep(3600 if message.value == b"0" else 2)
+
+    queue, registry = await filled(kv, 3, max_attempts=2), CollectorRegistry()
+    async with queue.consume(handle, timeout=5, registry=registry), queue.consume(handle, timeout=5, registry=registry):
+        await asyncio.sleep(1)
+        assert (sample(registry, "slots"), sample(registry, "running")) == (2, 2)
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+    assert (await queue.dead_letters())[0].error == "TimeoutError: the handler took longer than 5 s"
+    outcomes = [sample(registry, "messages_total", outcome=one) for one in ("acknowledged", "retried", "dead", "lost")]
+    assert (outcomes, sample(registry, "timeouts_total"), sample(registry, "slots")) == ([2, 1, 1, 0], 2, 0)
+
+
+def test_threads_that_exceed_the_timeout_are_replaced_within_a_bound():
+    release, begun = threading.Event(), []
+
+    def handle(message):
+        begun.append(message)
+        release.wait()
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv:
+        queue = Queue(kv, "q", max_attempts=1)
+        for number in range(3):
+            queue.enqueue(str(number))
+        with queue.consume(handle, timeout=0.05):
+            try:
+                eventually(lambda: queue.counts() == QueueCounts(1, 0, 0, 2))
+                assert [message.lost for message in begun] == [True, True]
+            finally:
+                release.set()
+            eventually(lambda: len(begun) == 3)

@@ -34,6 +34,7 @@ SCRIPTS = (
     "browser.js",
     "runs.js",
     "run_timeline.js",
+    "run_actions.js",
     "page.js",
 )
 _SCRIPT = '(() => {\n"use strict";\nconst WARN = %s;\n%s\n})();\n'

@@ -1,12 +1,28 @@
 /* One workflow run: its summary, timeline, input and result. Times are Unix seconds. */
 const TIMELINE_ROWS = 200; // at first, and for each click on More
 const KIND_LABELS = { compensation: "undo", signal: "wait", received: "signal" };
+const LIBRARY_FRAME = /^[ |]*File "[^"]*\/(kvstore\/(workflows|client|recipes)\/|python[\d.t]+\/(asyncio\/|contextlib\.py))/;
 const timeline = { rows: TIMELINE_ROWS, shortened: true, run: null };
 
 const isWork = (entry) => entry.kind === "step" || entry.kind === "compensation";
 const factList = (facts) => Object.entries(facts).filter(([, value]) => value).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
 const textBlock = (text, kind) => el("pre", { tabindex: "0", class: kind }, text.length > PRETTY_MAX ? `${text.slice(0, PRETTY_MAX)}\n… (truncated)` : text);
 const payloadBlock = (value) => textBlock(JSON.stringify(value, null, 2));
+
+/* The traceback without the frames of the worker and of asyncio. A frame's source lines are indented further than it. */
+function ownFrames(traceback) {
+  const indent = (line) => line.match(/^[ |]*/)[0].length;
+  let hiddenAt = Infinity;
+  return traceback.split("\n").filter((line) => {
+    if (indent(line) <= hiddenAt) hiddenAt = LIBRARY_FRAME.test(line) ? indent(line) : Infinity;
+    return hiddenAt === Infinity;
+  }).join("\n");
+}
+
+function tracebackBlock(traceback) {
+  const own = ownFrames(traceback);
+  return el("div", {}, textBlock(own, "trace"), own !== traceback && el("details", { class: "all-frames" }, el("summary", {}, "All frames"), textBlock(traceback, "trace")));
+}
 
 /* Journal entries and received signals, in order of time. An entry that a finished run left waiting ends with it. */
 function timelineRows(run) {
@@ -69,7 +85,7 @@ function showTimelineRow(details, row, start, scale) {
     el("dl", {}, ...factList({
       Started: dateTime(row.started_at), Finished: row.finished_at && dateTime(row.finished_at), Position: row.position, Child: row.child && runLink(row.child),
     })),
-    row.result !== null && payloadBlock(row.result), row.error && textBlock(row.error.traceback || errorText(row.error), "trace"),
+    row.result !== null && payloadBlock(row.result), row.error && tracebackBlock(row.error.traceback || errorText(row.error)),
   ]);
 }
 
@@ -110,7 +126,7 @@ function showRun(run) {
   setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
   fill(byId("run-error"), state, () => (run.error ? [
     el("p", { class: "problem" }, errorText(run.error)),
-    run.error.traceback ? el("details", {}, el("summary", {}, "Traceback"), textBlock(run.error.traceback, "trace")) : null,
+    run.error.traceback ? el("details", {}, el("summary", {}, "Traceback"), tracebackBlock(run.error.traceback)) : null,
   ] : []));
   fill(byId("run-input"), identity, () => [payloadBlock(run.input)]);
   fill(byId("run-result"), state, () => [run.status === "completed" ? payloadBlock(run.result) : el("p", { class: "empty" }, run.finished_at ? "No result." : "No result yet.")]);

@@ -126,6 +126,7 @@ function showRuns() {
   setText(byId("runs-note"), runsNote());
   showRunList(query.run ? null : data);
   showRun(query.run ? data : null);
+  showRunActions(query.run ? data : null);
 }
 
 function turnRunsPage(step) {

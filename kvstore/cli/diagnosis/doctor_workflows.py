@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.cli.diagnosis.evidence import WARNING, Evidence, Finding
+from kvstore.cli.diagnosis.evidence import REMARK, WARNING, Evidence, Finding
 from kvstore.cli.render import counted, duration_text
 
 UNSERVED_SECONDS = 60  # longer than a worker's restart
@@ -23,19 +23,34 @@ def _named(names: list[str]) -> str:
 
 
 def paused_runs(evidence: Evidence) -> Iterator[Finding]:
-    if evidence.backlog is None or not (page := evidence.backlog.paused).runs:
+    if (backlog := evidence.backlog) is None or not backlog.paused:
         return
-    count = ("at least " if page.cursor else "") + counted(len(page.runs), "paused run")
+    count = ("" if backlog.all_paused else "at least ") + counted(backlog.paused.total(), "paused run")
     yield Finding(
         check="runs_paused",
         level=WARNING,
-        what=f"keyspace {evidence.keyspace} has {count}, of {_named(sorted({run.name for run in page.runs}))}",
+        what=f"keyspace {evidence.keyspace} has {count}, of {_named(sorted(backlog.paused))}",
         why="a paused run continues only when it is retried",
         next=[
             f"{_kvctl(evidence)} workflows list --status paused",
             f"once its error is fixed: {_kvctl(evidence)} workflows retry ID",
         ],
     )
+
+
+def limited_runs(evidence: Evidence) -> Iterator[Finding]:
+    if (backlog := evidence.backlog) is None:
+        return
+    for kind, counts, status in (("workflow", backlog.at_gates, "pending"), ("step", backlog.at_steps, "waiting")):
+        if counts:
+            runs, names = counted(counts.total(), "run"), _named([name for name, _ in counts.most_common()])
+            yield Finding(
+                check="runs_limited",
+                level=REMARK,
+                what=f"keyspace {evidence.keyspace} has {runs} waiting for the limits of {kind} {names}",
+                why="they continue as the concurrency and rate limits allow",
+                next=[f"{_kvctl(evidence)} workflows list --status {status}"],
+            )
 
 
 def pending_runs(evidence: Evidence) -> Iterator[Finding]:

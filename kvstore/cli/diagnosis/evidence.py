@@ -44,7 +44,7 @@ OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "
 OF_STATS = ("clock", "stall", "fsync", "disk_slow", "unreachable", "dropouts")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
 OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases", "restore_unfinished")
-OF_RUNS = ("runs_paused", "runs_unserved", "runs_late")
+OF_RUNS = ("runs_paused", "runs_unserved", "runs_late", "runs_limited")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,7 +250,7 @@ def _note_unread(evidence: Evidence) -> None:
     asked = evidence.statuses.keys() - {one.node for one in skipped if one.checks == OF_SHARDS}
     if unled := [shard.id for shard in evidence.groups if shard.leader in asked and shard.id not in evidence.led]:
         skipped.append(Skipped((*OF_SHARDS, "store_time"), f"no node answered as the leader of {shards_text(unled)}"))
-    if backlog and backlog.paused.cursor and not backlog.paused.runs:
+    if backlog and not (backlog.all_paused or backlog.paused):
         why = f"only the newest runs of keyspace {evidence.keyspace} were read in time"
         skipped.append(Skipped(("runs_paused",), why, "kvctl doctor --timeout 60"))
     if backlog and not backlog.all_queues:

@@ -236,7 +236,7 @@ SETTINGS = (
     Setting("gossip-ms", "gossip_ms", _number, "MS",
             "Gossip probe interval; the other gossip timers scale with it. [1000]"),
     Setting("dashboard-writes", "dashboard_writes", _switch, "",
-            "Allow editing keys in the dashboard. The API accepts writes regardless."),
+            "Allow editing keys and controlling runs in the dashboard. The API accepts writes regardless."),
     Setting("allowed-origins", "allowed_origins", _addresses, "ORIGIN,...",
             "Web origins, such as https://kv.example.com, whose pages may use this node from a browser."),
     Setting("dead-after", "dead_after_seconds", _number, "SECONDS",

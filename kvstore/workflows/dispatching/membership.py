@@ -21,6 +21,7 @@ from kvstore.runs import control, keys, transitions
 from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
 from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Catalog, served
+from kvstore.workflows.dispatching.counts import Counts
 from kvstore.workflows.dispatching.cron import Cron
 from kvstore.workflows.dispatching.dispatcher import Dispatcher, takeover_delay
 from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
@@ -28,6 +29,7 @@ from kvstore.workflows.dispatching.head import Due, Head
 from kvstore.workflows.dispatching.policies import Policies
 from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.dispatching.runner import Runner
+from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
@@ -69,6 +71,8 @@ class Membership:
         gates = Gatekeeper(
             kv, settings.catalog, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog
         )
+        self._step_limits = StepLimits(kv, self._lease, retrier)
+        self._counts = Counts(kv, self.id, retrier, settings.metrics)
         self._runner = Runner(
             kv,
             self.id,
@@ -79,6 +83,7 @@ class Membership:
             settings.metrics,
             settings.payloads,
             arrivals=gates.arrivals,
+            limits=self._step_limits,
         )
         self._runs: Dispatcher = Dispatcher(
             kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency
@@ -109,7 +114,7 @@ class Membership:
         self._start("watch the workers", partial(follow, self._kv, self._peers_changed, prefix=keys.WORKERS))
         self._tasks.append(spawn(self._lease.wait_lost()))
         self._endings = list(self._tasks)
-        self._tasks.append(spawn(self._policies.serve()))
+        self._tasks += map(spawn, (self._policies.serve(), self._counts.keep_index(), self._counts.report()))
         for partition, heads in enumerate(self._heads):
             for head in heads.values():
                 head.set_delay(0)  # its dispatcher learns that it has not been read yet
@@ -174,11 +179,12 @@ class Membership:
             for version, workflow in self._settings.catalog[name].items():
                 if workflow.flow is not None:
                     limits.setdefault(name, {})[version] = workflow.flow.limit
-        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits, self._settings.origins)
+        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits, self._settings.origins, True)
         await self._kv.put(keys.worker_key(self.id), encode(info), lease=self._lease)
 
     async def _revoke(self) -> None:
         self._keeping.close()
+        self._step_limits.close()
         with suppress(KVError):
             await self._lease.revoke(timeout=LEAVE_SECONDS)
 
@@ -208,6 +214,7 @@ class Membership:
         if self.id not in self._peers:
             return True
         self._policies.peers_changed(self._peers)
+        self._counts.peers_changed(self._peers)
         everyone = sorted(self._peers)
         for partition, heads in enumerate(self._heads):
             self._runner.recovery.request(partition)

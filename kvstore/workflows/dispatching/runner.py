@@ -25,6 +25,7 @@ from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
 from kvstore.workflows.engine.execution import Execution
+from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.metrics import Result, WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
@@ -46,7 +47,9 @@ class Runner:
         payloads: Payloads = PLAIN,
         *,
         arrivals: Arrivals,
+        limits: StepLimits,
     ) -> None:
+        self._limits = limits
         self._arrivals = arrivals
         self._payloads = payloads
         self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
@@ -184,6 +187,7 @@ class Runner:
                 supervisor=self._supervisor,
                 on_step=metrics.record_step,
                 payloads=self._payloads,
+                limits=self._limits,
                 lost=lambda: self._lease.lost,
             )
             if claim.notified:

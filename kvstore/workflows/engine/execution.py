@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import functools
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -29,8 +30,10 @@ from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine import continuation
 from kvstore.workflows.engine.attempt import Attempt, after
 from kvstore.workflows.engine.journal import Journal, Lost
+from kvstore.workflows.engine.permits import Permits
 from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay
 from kvstore.workflows.engine.scheduler import CannotContinue
+from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.engine.stops import Stops
 from kvstore.workflows.engine.waits import Waits
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
@@ -67,6 +70,7 @@ class Execution:
         on_step: Callable[[str, str, float], None] | None = None,
         lost: Callable[[], bool] = lambda: False,
         payloads: payload.Payloads = payload.PLAIN,
+        limits: StepLimits | None = None,
     ) -> None:
         self._kv = kv
         self._run = run
@@ -80,7 +84,8 @@ class Execution:
         self._replay: Replay
         self._stops: Stops
         self._waits = Waits(self._journal)
-        self._ready: dict[Call, None] = {}  # steps that can start
+        self._permits = Permits(limits, self._journal)
+        self._ready: dict[Call, None] = {}  # steps that can start, unless their limits refuse them
         self._running: dict[Call, asyncio.Task[None]] = {}
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
@@ -300,6 +305,7 @@ class Execution:
             if self._replay.outcome.status == "pending":
                 return await self._continue(self._replay.outcome.result or b"")
             return await self._finish(self._replay.outcome, self._replay.error)
+        self._permits.expire()
         until = self._next_time()
         if not self._running:
             now, draining = journal.now(), self._state is State.DRAINING
@@ -307,8 +313,11 @@ class Execution:
                 run = replace(run, clean_claim=run.claims)
                 if self._replay.held is not None:
                     return await self._hold(run, self._replay.held)
-            if not self._ready and (draining or until is None or until > now + RESIDENT_MS):
-                plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=self._waits.describe())
+            if all(map(self._permits.holds_back, self._ready)) and (
+                draining or (until or math.inf) > now + RESIDENT_MS
+            ):
+                reason = ", ".join([*self._permits.describe(self._ready), *self._waits.describe()])
+                plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
                 journal.stale = True
                 return Result.WAITING if await journal.leave(plan, "waiting") else None
             if draining:
@@ -330,30 +339,38 @@ class Execution:
 
     def _next_time(self) -> int | None:
         if self._stops.grace_end is not None:
-            return self._stops.steps_end(self._running)
-        times = self._stops.deadline, self._waits.next_time()
+            times = [self._stops.steps_end(self._running), self._permits.next_time(self._interrupted)]
+        else:
+            times = [self._stops.deadline, self._waits.next_time(), self._permits.next_time(self._ready)]
         return min((time for time in times if time is not None), default=None)
 
     async def _start_steps(self) -> bool:
-        """Returns whether a transactional step ran."""
-        if self._state is State.DRAINING:
-            return False
+        """Returns whether there is reason for another round: a transactional step ran, or a limit refused a step."""
         stopping, transactional = self._stops.due() is not None or self._replay.held is not None, None
         for call in list(self._ready):
-            if len(self._running) >= PARALLEL_STEPS_MAX:
+            if len(self._running) >= PARALLEL_STEPS_MAX or self._state is State.DRAINING:
                 break
-            if stopping and call not in self._interrupted:
+            if (stopping and call not in self._interrupted) or self._permits.holds_back(call):
                 continue
             if call.request.step.transactional:
                 transactional = transactional or call
+            elif (permit := await self._permits.take(call)) is None:
+                return True
             else:
                 del self._ready[call]
                 self._interrupted.discard(call)
-                self._running[call] = self._loop.create_task(self._attempt(call))
+                self._running[call] = task = self._loop.create_task(self._attempt(call))
+                task.add_done_callback(permit.give_back)
         if transactional is None:
             return False
+        if (permit := await self._permits.take(transactional)) is None:
+            return True
         began = self._loop.time()
-        if (entry := await self._new_attempt(transactional).commit()) is not None:
+        try:
+            entry = await self._new_attempt(transactional).commit()
+        finally:
+            permit.give_back()
+        if entry is not None:
             del self._ready[transactional]
             self._attempted.appendleft((transactional, entry))  # its place in the order is already stored
             self._report(entry, began)

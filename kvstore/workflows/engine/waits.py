@@ -50,8 +50,8 @@ class Waits:
         self.calls.pop(call, None)
         self._expired.discard(call)
 
-    def describe(self) -> str:
-        return ", ".join(list(dict.fromkeys(label(call.kind, call.name) for call in self.calls))[:5])
+    def describe(self) -> list[str]:
+        return list(dict.fromkeys(label(call.kind, call.name) for call in self.calls))[:5]
 
     def next_time(self) -> int | None:
         journal = self._journal

@@ -1,0 +1,69 @@
+"""One execution's permits for steps that have limits, and the steps that it was refused.
+
+Invariant: a refusal leaves nothing in the journal. It holds until its time has come or the run is woken, and the next
+           execution simply asks again.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from kvstore.workflows.context import digest
+from kvstore.workflows.engine.journal import Journal
+from kvstore.workflows.engine.replay import Call
+from kvstore.workflows.engine.step_limits import StepLimits, label
+
+
+class Permit(NamedTuple):
+    release: Callable[[], None] = lambda: None
+
+    def give_back(self, _: object = None) -> None:
+        self.release()
+
+
+class _Refusal(NamedTuple):
+    until: int
+    wake: int  # the version of the run's wake key before the request
+
+
+class Permits:
+    """Without `limits`, every step may start."""
+
+    def __init__(self, limits: StepLimits | None, journal: Journal) -> None:
+        self._limits = limits
+        self._journal = journal
+        self._refusals: dict[str, _Refusal] = {}  # by step
+        self._requests = 0
+
+    async def take(self, call: Call) -> Permit | None:
+        """None if the step must wait."""
+        journal, limits, limit = self._journal, self._limits, call.request.step.limit
+        if limits is None or limit is None:
+            return Permit()
+        self._requests += 1
+        attempt, wake = digest(journal.run, journal.run.claims, self._requests), journal.wake
+        permit = Permit(functools.partial(limits.give_back, call.name, limit, attempt))
+        try:
+            until = await journal.persist(functools.partial(limits.take, call.name, limit, journal.run, attempt))
+        except BaseException:
+            permit.give_back()
+            raise
+        if until is None:
+            return permit
+        self._refusals[call.name] = _Refusal(until, wake)
+        return None
+
+    def expire(self) -> None:
+        now, wake = self._journal.now(), self._journal.wake
+        self._refusals = {name: one for name, one in self._refusals.items() if one.until > now and one.wake == wake}
+
+    def holds_back(self, call: Call) -> bool:
+        return call.name in self._refusals
+
+    def next_time(self, calls: Iterable[Call]) -> int | None:
+        return min((self._refusals[call.name].until for call in calls if self.holds_back(call)), default=None)
+
+    def describe(self, calls: Iterable[Call]) -> list[str]:
+        return list(dict.fromkeys(label(call.name) for call in calls if self.holds_back(call)))

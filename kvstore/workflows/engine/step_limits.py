@@ -1,0 +1,198 @@
+"""Applies the concurrency and rate limits of steps, across all workers. See kvstore.runs.keys for the keys.
+
+An attempt takes its permit just before it starts. A run that gets none joins the step's line, and is suspended. The
+line only decides who may ask: a woken run has to ask again, and each waiting run also has a timer. A woken run keeps
+its place for a moment, after which it no longer holds the others up.
+
+Invariant: whatever takes a permit or joins the line requires the `turn` key that it read first, and whatever takes or
+           returns a permit rewrites it. No limit is exceeded, and no run joins the line past a returned permit.
+Invariant: a slot is attached to its worker's lease, so a dead worker holds none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from kvstore.client import Client, Compare, Delete, Item, Lease, LeasedPut, Put
+from kvstore.recipes.tasks import spawn
+from kvstore.runs import transitions
+from kvstore.runs.gate_review import compacted
+from kvstore.runs.gates import GateState
+from kvstore.runs.keys import RunKeys, StepKeys, unescape
+from kvstore.runs.records import Limit, Record, Run, Time, encode, try_decode
+from kvstore.runs.transitions import Plan, Stored
+from kvstore.workflows.worker_tasks import Retrier, now_ms
+
+LINE_KEYS = 64  # that one look at the line reads
+FIRST_RECHECK_MS = 2_000  # the timer of the first run in line: a dead worker's slots end without a wake-up
+RECHECK_MS_MIN = 30_000  # the timers of the others
+RECHECK_MS_MAX = 3_600_000
+WOKEN_MS = 1_500  # for a woken run to ask again
+WAKE_PAUSE_SECONDS = 0.01
+
+
+def label(step: str) -> str:
+    return f"limit of step {step!r}"
+
+
+class Place(Record, frozen=True):
+    """A run in a step's line."""
+
+    first: bool = False  # it has a timer for the next permit
+    woken_at: Time | None = None
+
+
+class _View(NamedTuple):
+    turn: Compare
+    starts: list[tuple[int, int]]  # within the period
+    slots: list[bytes]
+    line: list[tuple[Item, Place]]  # its first runs
+    overdue: list[Item]  # woken runs that have not asked again
+    free: int  # permits
+    free_at: int | None  # when the rate limit allows another start, if it allows none now
+
+
+class StepLimits:
+    """One worker's side of the limits, under one lease."""
+
+    def __init__(self, kv: Client, lease: Lease, retrier: Retrier) -> None:
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._closed = False
+        self._kv = kv
+        self._lease = lease
+        self._retrier = retrier
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # against conflicts with itself
+        self._waking: dict[str, asyncio.Event] = {}  # by step: set when its line needs another look
+        self._expecting: set[str] = set()  # the steps for which runs are about to ask
+
+    async def take(self, step: str, limit: Limit, run: Run, attempt: str) -> int | None:
+        """None if the attempt may start, and otherwise the time at which to ask again. It can be repeated.
+
+        `attempt` is unique to this request. Call `give_back` after the attempt, and also if this call is interrupted.
+        """
+        keys = StepKeys(step)
+        slot, place = keys.slot(attempt), keys.place(run.priority, run.created_at, run.id)
+        async with self._locks[step]:
+            while True:
+                view, now = await self._look(keys, limit), now_ms(self._kv)
+                ahead = sum(item.key < place for item, _ in view.line)
+                if slot in view.slots:  # an earlier request was applied
+                    return None
+                if granted := ahead < min(view.free, LINE_KEYS):
+                    plan = Plan([view.turn], [Put(0, keys.turn, b""), Delete(0, place)])
+                    if limit.concurrency:
+                        plan.then.append(LeasedPut(0, slot, b"", self._lease.id))
+                    if limit.starts:  # `now` is rounded down
+                        state = GateState(compacted(sorted([*view.starts, (now + 1, 1)])), limit.period)
+                        plan.then.append(Put(0, keys.starts, encode(state)))
+                else:
+                    plan = Plan([view.turn], [Put(0, place, encode(Place(first=not ahead)))])
+                if (await self._kv.txn(*plan)).failed is None:
+                    break
+        if (view.line or view.overdue) and (view.free > granted or (granted and limit.starts)):
+            self._wake_soon(step, limit)
+        if granted:
+            return None
+        if not ahead:
+            return view.free_at or now + FIRST_RECHECK_MS
+        age = now - run.created_at if ahead == LINE_KEYS else 0
+        return now + math.ceil(min(max(age, RECHECK_MS_MIN), RECHECK_MS_MAX) * self._kv.random.uniform(0.75, 1))
+
+    def give_back(self, step: str, limit: Limit, attempt: str) -> None:
+        """It continues in the background, since the attempt may have been cancelled."""
+        keys = StepKeys(step)
+
+        async def release() -> None:
+            await self._kv.txn([], [Delete(0, keys.slot(attempt)), Put(0, keys.turn, b"")])
+            self._wake_soon(step, limit)
+
+        if limit.concurrency:
+            self._start(partial(self._retrier.until_done, "free the slot of a step", release))
+
+    def close(self) -> None:
+        """The end of the lease frees the remaining slots."""
+        self._closed = True
+        for task in self._tasks:
+            task.cancel()
+
+    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if not self._closed:
+            self._tasks[task := spawn(work())] = None
+            task.add_done_callback(self._tasks.pop)
+
+    async def _look(self, keys: StepKeys, limit: Limit) -> _View:
+        turn = await self._kv.get_record(keys.turn)
+        state, slots, line = await asyncio.gather(
+            self._kv.get(keys.starts), self._scan(keys.slots, limit.concurrency), self._scan(keys.line, LINE_KEYS)
+        )
+        now, stored = now_ms(self._kv), try_decode(GateState, state or b"") or GateState()
+        starts = [entry for entry in stored.starts if entry[0] + limit.period > now]
+        allowed = limit.starts - sum(count for _, count in starts) if limit.starts else LINE_KEYS
+        free = max(min(allowed, limit.concurrency - len(slots) if limit.concurrency else allowed), 0)
+        unchanged = Compare(keys.turn, "mod_revision", "==", turn.mod_revision if turn else 0)
+        free_at = starts[0][0] + limit.period if allowed <= 0 else None
+        places = [(item, try_decode(Place, item.value) or Place()) for item in line]
+        overdue = [item for item, one in places if one.woken_at is not None and abs(now - one.woken_at) > WOKEN_MS]
+        waiting = [(item, one) for item, one in places if item not in overdue]
+        return _View(unchanged, starts, [item.key for item in slots], waiting, overdue, free, free_at)
+
+    async def _scan(self, prefix: bytes, limit: int) -> list[Item]:
+        return [item async for item in self._kv.scan(prefix=prefix, limit=limit)] if limit else []
+
+    def _wake_soon(self, step: str, limit: Limit) -> None:
+        """One task looks after each line, until every run that it has woken has asked again or is overdue."""
+
+        async def serve() -> None:
+            try:
+                while True:
+                    await self._retrier.until_done("wake runs that wait for a step", partial(self._wake, step, limit))
+                    await asyncio.sleep(WAKE_PAUSE_SECONDS)
+                    if not changed.is_set() and step not in self._expecting:
+                        return
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(changed.wait(), WOKEN_MS / 1000)
+            finally:
+                del self._waking[step]
+
+        if (known := self._waking.get(step)) is not None:
+            known.set()
+        else:
+            self._waking[step] = changed = asyncio.Event()
+            self._start(serve)
+
+    async def _wake(self, step: str, limit: Limit) -> None:
+        """Wake a run for each free permit. If only time can free one, the first run in line must set its timer."""
+        self._waking[step].clear()
+        view = await self._look(StepKeys(step), limit)
+        await asyncio.gather(*(self._kv.txn([_unchanged(item)], [Delete(0, item.key)]) for item in view.overdue))
+        front = view.line[: view.free or int(view.free_at is not None)]
+        waking = (
+            self._wake_one(step, item, needed=bool(view.free) or not place.first)
+            for item, place in front
+            if place.woken_at is None
+        )
+        if not all(await asyncio.gather(*waking)) or view.overdue:
+            self._waking[step].set()
+        expected = any(view.free or not place.first for _, place in front)
+        (self._expecting.add if expected else self._expecting.discard)(step)
+
+    async def _wake_one(self, step: str, place: Item, *, needed: bool) -> bool:
+        """Returns False if the run has changed, or has left the line because it no longer waits."""
+        run_id = unescape(place.key.rpartition(b"/")[2])
+        data = (await self._kv.get(RunKeys(run_id).record) if run_id else None) or b""
+        run, now = try_decode(Run, data), now_ms(self._kv)
+        if run is None or not (run.status in ("pending", "running") or label(step) in run.waiting_for):
+            await self._kv.txn([_unchanged(place)], [Delete(0, place.key)])
+            return False
+        marked = Plan([_unchanged(place)], [Put(0, place.key, encode(Place(woken_at=now)))])
+        return not needed or (await self._kv.txn(*marked | transitions.wake(Stored(run, data), now))).failed is None
+
+
+def _unchanged(item: Item) -> Compare:
+    return Compare(item.key, "mod_revision", "==", item.mod_revision)
