@@ -55,6 +55,8 @@ nav:
       - recipes.md
       - queues.md
       - workflows.md
+      - workflows-sql.md
+      - workflows-reference.md
       - workers.md
       - testing-applications.md
   - Operating:

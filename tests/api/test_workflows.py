@@ -206,3 +206,14 @@ async def test_tags_and_published_values(api):
         assert (await call(api, "GET", f"?{query}"))[0] == 400
     for bad in ({"a": 1}, {"a=b": ""}, ["a"]):
         assert (await call(api, "POST", "", {"name": "tagged", "tags": bad}))[0] == 400
+
+
+async def test_a_signal_starts_its_run(api):
+    body = {"name": "go", "value": 1, "start": {"name": "absent", "input": 7, "priority": 3}}
+    assert (await call(api, "POST", "/by-signal/signal", body, who="reader"))[0] == 403
+    assert (await call(api, "POST", "/by-signal/signal", body | {"start": {"name": "absent", "id": "other"}}))[0] == 400
+    for _ in range(2):
+        assert (await call(api, "POST", "/by-signal/signal", body))[1]["created"]
+    assert (await call(api, "POST", "/by-signal/signal", body | {"start": {"name": "different"}}))[0] == 412
+    _, run = await call(api, "GET", "/by-signal")
+    assert (run["input"], run["priority"], [one["value"] for one in run["signals"]]) == ([7], 3, [1, 1])

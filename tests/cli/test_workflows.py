@@ -95,3 +95,11 @@ def test_runs_that_new_clients_start_keep_their_order(ctl: Kvctl, monkeypatch: p
         patch.setattr(NodeClock, "observe", lambda clock, stamp_ms, now: observe(clock, stamp_ms - 400, now))
         ctl("workflows", "start", "report", "--id", "second", "--tag", "kind=ordered")
     assert [run["id"] for run in ctl.json("workflows", "list", "--tag", "kind=ordered")["runs"]] == ["second", "first"]
+
+
+def test_a_signal_starts_its_run(ctl: Kvctl) -> None:
+    signal = ("workflows", "signal", "by-signal", "go", "--start-input", "7")
+    assert "needs --start" in ctl(*signal, exit_code=2).stderr
+    assert ctl.json(*signal, "--start", "absent")["sent"]
+    run = ctl.json("workflows", "show", "by-signal")
+    assert (run["name"], run["input"], len(run["signals"])) == ("absent", [7], 1)

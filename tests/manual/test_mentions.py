@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import pytest
+from prometheus_client import CollectorRegistry
 
 from docs.manual.assemble import ROOT
 from docs.manual.commands import commands
@@ -16,6 +17,7 @@ from kvstore.api.openapi import openapi_document
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl, kvstore
 from kvstore.cli.server.settings import resolve
+from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -125,6 +127,8 @@ def test_http_operations() -> None:
 def test_metrics() -> None:
     parts = re.compile(r"_(bucket|count|sum)$")
     known = {parts.sub("", name) for name in sample_names()} | {"kvstore_cluster"}  # the fixture
+    ConsumerMetrics(registry := CollectorRegistry(), "queue")  # the application serves these
+    known |= {parts.sub("", sample.name) for family in registry.collect() for sample in family.samples}
     for page in PAGES:
         named = {parts.sub("", name) for name in re.findall(r"`(kvstore_[a-z_]+)", page.read_text())}
         assert named <= known, page.name

@@ -25,7 +25,15 @@ BLOCK = re.compile(r"(?:Save this as `([\w.]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re
 ON_THREE_NODES = {f"{name}.md" for name in ["README", "tutorial", "client", "watch", "leases", "http", "failures"]}
 # Their shell samples install, configure or start a cluster.
 OWN_CLUSTER = {"etcd.md", "etcd-migration.md", "installing.md", "keyspaces.md", "security.md"}
-GUIDES = ("workflows.md", "workers.md", "queues.md", "recipes.md", "transactions.md", "testing-applications.md")
+GUIDES = (
+    "workflows.md",
+    "workflows-sql.md",
+    "workers.md",
+    "queues.md",
+    "recipes.md",
+    "transactions.md",
+    "testing-applications.md",
+)
 ROOT_TOKEN = "r" * 32
 STORED = {
     "queues.md": {"shipped/17": b"yes"},
@@ -77,11 +85,15 @@ def test_samples_run(page, tmp_path):
     environment = surroundings(tmp_path)
     (tmp_path / "bin/kvstore").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m kvstore.cli "$@"\n')
     (tmp_path / "bin/kvstore").chmod(0o755)
-    for name, _, text in BLOCK.findall("\n".join(PAGES.values())):
-        if name:
-            (tmp_path / name).write_text(text)
     with ThreadedCluster(nodes=1) as node, ExitStack() as jobs:
         environment["KVCTL_ENDPOINTS"] = node.endpoints[0]
+
+        def addressed(text):
+            return re.sub(r"127\.0\.0\.1:700\d", node.endpoints[0].removeprefix("http://"), text)
+
+        for name, _, text in BLOCK.findall("\n".join(PAGES.values())):
+            if name:
+                (tmp_path / name).write_text(addressed(text))
 
         def run(number, *command):
             """Background jobs keep running until the end of the page."""
@@ -94,7 +106,7 @@ def test_samples_run(page, tmp_path):
 
         printed, tests = "", []
         for number, (name, language, text) in enumerate(runnable(page)):
-            code = re.sub(r"127\.0\.0\.1:700\d", node.endpoints[0].removeprefix("http://"), text)
+            code = addressed(text)
             if language == "text":
                 assert matches(code, printed), printed
             elif code.startswith("kvctl tokens"):

@@ -1,4 +1,4 @@
-"""Runs pass between the real 0.3.0 library and the current one, as in a rolling deployment or a rollback."""
+"""Runs pass between the libraries of earlier releases and the current one, as in a rolling deployment or rollback."""
 
 import asyncio
 import json
@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from kvstore.testing import LocalCluster
-from tests.upgrade import workflow_program
-from tests.upgrade.programs import RELEASE_0_3, ROOT, program_of
+from tests.upgrade import validated_program, workflow_program
+from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, ROOT, program_of
 
 pytestmark = pytest.mark.slow
 
@@ -21,10 +21,11 @@ NEW = {"ordinary": ORDINARY, "typed_exception": FRAUD, "group": True, "offset": 
 
 
 @asynccontextmanager
-async def released_library(folder, endpoints):
-    environment = program_of(RELEASE_0_3, folder)
+async def released_library(folder, endpoints, commit=RELEASE_0_3, version="0.3.0", program=workflow_program):
+    environment = program_of(commit, folder)
     environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
-    code = f"import asyncio, {workflow_program.__name__} as program; asyncio.run(program.serve({endpoints!r}))"
+    modules = f"asyncio, {workflow_program.__name__} as base, {program.__name__} as program"
+    code = f"import {modules}; asyncio.run(base.serve({endpoints!r}, program.WORKFLOWS))"
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", code, env=os.environ | environment, stdin=pipe, stdout=pipe
@@ -35,7 +36,7 @@ async def released_library(folder, endpoints):
         return json.loads(await process.stdout.readline())
 
     try:
-        assert await process.stdout.readline() == b"0.3.0\n"
+        assert await process.stdout.readline() == f"{version}\n".encode()
         yield perform
     finally:
         with suppress(ProcessLookupError):
@@ -73,3 +74,33 @@ async def test_runs_keep_their_results_or_pause(tmp_path):
         assert await old("work", "ono", "nno") == {"ono": OLD, "nno": OLD | dict.fromkeys(guarded, "needs 0.4.0")}
         await old("retry", "nno")
         assert await new("work", "nno") == {"nno": OLD | {name: NEW[name] for name in guarded}}
+
+
+async def test_runs_of_0_4_keep_their_values_and_it_continues_newer_ones(tmp_path):
+    async with (
+        LocalCluster(1) as cluster,
+        cluster.client() as kv,
+        released_library(tmp_path, cluster.endpoints, RELEASE_0_4, "0.4.0", validated_program) as old,
+    ):
+
+        async def new(command, *batches):
+            return await workflow_program.perform(kv, command, batches, validated_program.WORKFLOWS)
+
+        await old("start", "ooo", "oon")
+        await new("start", "non")
+        await old("work", "ooo", "oon", "non")
+        await old("signal", "ooo")
+        before = (await old("work", "ooo"))["ooo"]
+        assert before == NEW | {"plain_model": [500] * 3, "from_json": [500] * 2, "sent_whole": [50_000] * 2}
+
+        await old("start", "onn", "ono")
+        await new("start", "nnn", "nno")
+        await new("work", "onn", "ono", "nnn", "nno")
+        await new("signal", "oon", "onn", "nnn", "non")
+        corrected = before | {"sent_whole": [500] * 2}
+        expected = {"oon": before, "non": before, "onn": corrected, "nnn": corrected}
+        assert await new("work", "oon", "onn", "nnn", "non") == expected
+        assert (await old("read", "nnn"))["nnn"] == corrected
+
+        await new("signal", "ono", "nno")  # the validated values must not be validated again by 0.4
+        assert await old("work", "ono", "nno") == {"ono": before, "nno": before}

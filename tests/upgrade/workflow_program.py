@@ -137,10 +137,10 @@ async def late_changes(key: str):
 WORKFLOWS = [ordinary, typed_exception, group, offset, late_changes]
 
 
-async def perform(kv, command, batches):
+async def perform(kv, command, batches, workflows=WORKFLOWS):
     """Applies the command to each workflow's run in each batch, and returns their states."""
     runs = Workflows(kv)
-    ids = {f"{batch}-{one.name}": one for batch in batches for one in WORKFLOWS}
+    ids = {f"{batch}-{one.name}": one for batch in batches for one in workflows}
     for run_id, one in ids.items():
         if command == "start":
             await runs.start(one, run_id, id=run_id)
@@ -149,7 +149,7 @@ async def perform(kv, command, batches):
         elif command == "retry" and (await runs.describe(run_id)).status == "paused":
             await runs.retry(run_id)
     if command == "work":
-        async with Worker(kv, [*WORKFLOWS, failing_child, typed_child]):
+        async with Worker(kv, [*workflows, failing_child, typed_child]):
             for run_id in ids:
                 while not _at_rest(await runs.describe(run_id)):  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
@@ -167,10 +167,10 @@ def _state(run):
     return run.result if run.status == "completed" else f"{run.status}: {run.error}"
 
 
-async def serve(endpoints):
+async def serve(endpoints, workflows):
     logging.disable()
     print(kvstore.__version__, flush=True)
     async with Client(endpoints, timeout=30) as kv:
         while line := await asyncio.to_thread(sys.stdin.readline):
             command, *batches = line.split()
-            print(json.dumps(await perform(kv, command, batches)), flush=True)
+            print(json.dumps(await perform(kv, command, batches, workflows)), flush=True)
