@@ -32,7 +32,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     # Since 0.5.0, for instances of classes with fields:
     whole: bool = False  # the stored form is the finished instance, so a reader runs none of its validators
     loose: tuple[str, ...] = ()  # fields whose values differ from their hints
-    attributes: bytes = b""  # a payload: what it holds beside its fields
+    attributes: bytes = b""  # a map of snapshots: what it holds beside its fields
     remade: tuple[str, ...] = ()  # fields and attributes that only its class can make
     root: Note | None = None  # of the value inside a root model
 

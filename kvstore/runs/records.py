@@ -69,7 +69,7 @@ class Ticket(Record, frozen=True):
     # `continued` has new arguments, which may have another limit key.
     state: Literal["waiting", "reserved", "held", "continued"]
     arrived_at: Time
-    revision: int = 0  # of the input; it orders the arrivals of one millisecond
+    revision: int = 0  # of the input, or a number above all revisions for a `sequence`: the order in one millisecond
     version: int = 0  # of the workflow, whose limits apply
     fresh: bool = False  # no code of this generation has run
 
@@ -105,6 +105,7 @@ class Run(Record, frozen=True):
     ticket: Ticket | None = None  # while an unfinished run is subject to a limit
     result_notes: bytes = b""  # see envelope.py
     origin: tuple[str, ...] = ()  # if it was started through a method that has no `name=`: the class, and its bases
+    sequence: int = 0  # among the children, or the starts in transactions, that one starter made in this millisecond
     resumed: bool = False  # the last retry continued a paused run, and did not begin a finished one again
 
 

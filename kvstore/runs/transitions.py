@@ -118,6 +118,19 @@ def new_run(
     return Run(run_id, name, "pending", nonce, now, now, version=version, due_at=now, parent=parent, rules=rules)
 
 
+class Sequence:
+    """Dates the runs that are created together, in order, although their keys commit at once or on different shards."""
+
+    def __init__(self) -> None:
+        self._time = self._count = 0
+
+    def date(self, now: int) -> tuple[int, int]:
+        """The time, which small corrections of the clock do not turn back, and `Run.sequence`."""
+        same = 0 <= self._time - now < 1_000
+        self._time, self._count = (self._time, self._count + 1) if same else (now, 0)
+        return self._time, self._count
+
+
 def create(run: Run, arguments: bytes) -> Plan:
     """Fails if the id is in use. All operations are Puts."""
     keys = RunKeys(run.id)

@@ -15,7 +15,7 @@ from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVErr
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
 from kvstore.recipes.tasks import first
-from kvstore.runs import control, envelope, queries, store
+from kvstore.runs import control, envelope, queries, store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
@@ -48,6 +48,7 @@ class Workflows(Recipe[C]):
         if kv.read_mode != "linearizable":
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
+        self._sequence = transitions.Sequence()
         self._unawaited: set[str] = set()  # the latest starts, which have probably not ended yet
 
     @typed_start
@@ -106,7 +107,8 @@ class Workflows(Recipe[C]):
             if existing is not None:
                 control.check_existing(run, existing)
                 return run.id
-            for put in create(_dated(run, options, self._now()), arguments).then:
+            now, sequence = self._sequence.date(self._now())
+            for put in create(replace(_dated(run, options, now), sequence=sequence + 1), arguments).then:
                 assert isinstance(put, Put)
                 txn.put(put.key, put.value)
             return run.id

@@ -179,3 +179,28 @@ async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, r
     started = sorted(round(run.created_at) for run in await runs.list())
     assert [later - earlier for earlier, later in itertools.pairwise(started)] in ([30, 30], [30, 30, 30])
     assert metric(one, "cron_skipped_total") + metric(two, "cron_skipped_total") == 10 - len(started)
+
+
+@simulated
+async def test_runs_that_are_created_together_keep_their_order(cluster, kv, runs):
+    @step
+    async def apply(number):
+        applied.append(number)
+
+    @workflow(concurrency=1)
+    async def event(number):
+        await apply(number)
+
+    @workflow
+    async def parent():
+        await asyncio.gather(*map(event, range(12)))
+
+    async def start_all(txn):
+        return await asyncio.gather(*[runs.start_in(txn, event, number) for number in range(12, 24)])
+
+    applied = []
+    async with Worker(kv, [parent, event]), Worker(kv, [event]):
+        await runs.result(await runs.start(parent))
+        for run_id in await kv.transact(start_all):
+            await runs.result(run_id)
+    assert applied == list(range(24))

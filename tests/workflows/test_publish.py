@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import Invalid
 from kvstore.runs import queries
-from kvstore.runs.keys import ROOT, RunKeys
+from kvstore.runs.keys import PAUSED_INDEXED, ROOT, RunKeys
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, PUBLISHED_BYTES_MAX, PUBLISHED_MAX
 from kvstore.runs.records import Published, decode
 from kvstore.workflows import (
@@ -196,7 +196,7 @@ async def test_callers_wait_for_the_first_value(cluster, kv, runs):
                 await ended
         assert [await runs.published("a", name, 0) for name in ("progress", "thread")] == [{"done": 1}, 1]
         await asyncio.sleep(35)
-    assert await kv.count(prefix=ROOT) == 0
+    assert [item.key async for item in kv.scan(prefix=ROOT)] == [PAUSED_INDEXED]
     with pytest.raises(RunNotFound):
         await runs.published("a", "progress")
     with pytest.raises(Invalid):

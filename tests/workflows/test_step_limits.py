@@ -1,12 +1,15 @@
 """The concurrency and rate limits of steps hold across workers, count retries, and leave no run waiting in vain."""
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import pytest
 
 from jepsen import simulate
 from kvstore.runs.keys import STEPS
+from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 from kvstore.workflows import Worker, Workflows, current, step, wait_signal, workflow
 from tests.workflows.simulated import job, reach, serve, simulated
 
@@ -150,3 +153,43 @@ def test_limits_hold_while_the_cluster_fails():
 def test_unusable_limits_are_refused(options):
     with pytest.raises((TypeError, ValueError)):
         step(print, **options)
+
+
+@simulated
+async def test_runs_notice_that_a_deployment_has_removed_the_limit(cluster, kv, runs):
+    async with Worker(kv, [Service(rate_limit=(1, 3600)).flow]):
+        ids = [await runs.start("flow") for _ in range(3)]
+        await asyncio.sleep(1)
+    async with Worker(kv, [Service().flow]):
+        for run_id in ids:
+            await runs.result(run_id, timeout=31)
+
+
+def test_a_thread_keeps_its_slot_after_the_workflow_has_stopped_waiting():
+    inside, release = [], threading.Event()
+
+    @step(concurrency=1)
+    def call():
+        inside.append(release.is_set())
+        release.wait()
+
+    @workflow
+    async def flow(impatient):
+        task = asyncio.ensure_future(call())
+        if impatient:
+            await wait_signal("give up")
+            task.cancel()
+        await asyncio.wait([task])
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [flow]) as worker:
+        try:
+            first = worker.runs.start(flow, True)
+            eventually(lambda: inside)
+            worker.runs.signal(first, "give up")
+            worker.runs.result(first)
+            second = worker.runs.start(flow, False)
+            eventually(lambda: worker.runs.describe(second).status == "waiting" or len(inside) > 1)
+        finally:
+            release.set()
+        worker.runs.result(second)
+    assert inside == [False, True]

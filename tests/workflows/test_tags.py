@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.client import Invalid
 from kvstore.runs import queries
-from kvstore.runs.keys import ROOT, RunKeys
+from kvstore.runs.keys import PAUSED_INDEXED, ROOT, RunKeys
 from kvstore.runs.tags import checked_tags, parse_tags
 from kvstore.workflows import Worker, workflow
 from tests.workflows.simulated import simulated
@@ -74,7 +74,7 @@ async def test_any_text_is_a_tag_and_the_index_goes_with_the_run(cluster, kv, ru
     assert await ids(runs, tags={"stale": ""}) == []
     async with Worker(kv, [brief]):
         await asyncio.sleep(15)
-    assert await kv.count(prefix=ROOT) == 1
+    assert await kv.count(prefix=ROOT) - await kv.count(prefix=PAUSED_INDEXED) == 1
 
 
 @pytest.mark.parametrize(

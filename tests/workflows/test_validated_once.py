@@ -9,8 +9,9 @@ import threading
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from random import Random
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
 import attrs
@@ -213,22 +214,27 @@ async def test_no_step_sees_a_value_that_a_crash_can_change(driver):
     assert (detail.input, [entry.kind for entry in detail.timeline]) == ([{}], ["step", "sleep", "step"])
 
 
+@pytest.mark.parametrize("as_json", [False, True])
+@pytest.mark.parametrize("added", ["id", "_id"])
 @driven
-async def test_a_field_that_a_deployment_adds_gets_its_default_once(driver):
-    def deployed(**fields):
-        kind = pydantic.create_model("Order", item=(str, ...), **fields)
+async def test_what_a_deployment_adds_gets_its_default_once(driver, as_json, added):
+    def deployed(*names):
+        body = {
+            name: (pydantic.PrivateAttr if "_" in name else pydantic.Field)(default_factory=uuid4) for name in names
+        }
+        kind = type("Order", (pydantic.BaseModel,), body | {"__annotations__": dict.fromkeys(names, UUID)})
 
         @workflow
         async def flow(order: kind):
-            seen.append(getattr(order, "id", None))
+            seen.append(getattr(order, added, None))
             for _ in range(2):
                 await sleep(60)
 
         return flow, kind
 
-    seen, (old, kind), (new, _) = [], deployed(), deployed(id=(UUID, pydantic.Field(default_factory=uuid4)))
+    seen, (old, kind), (new, _) = [], deployed(), deployed(added)
     run = transitions.new_run("a", "flow", nonce="n", now=driver.now())
-    await control.start(driver.kv, run, old.signature.encode_arguments([kind(item="tea")]))
+    await control.start(driver.kv, run, old.signature.encode_arguments([{} if as_json else kind()]))
     await driver.execute("a", old, timers=False)
     await driver.execute("a", new)
     assert seen == [None, seen[1], seen[1]]
@@ -364,3 +370,60 @@ def test_a_row_of_a_table_arrives_ready_to_insert():
             assert row.id is None
         assert session.exec(sqlmodel.select(Customer.name)).all() == ["Ada"] * 4
     engine.dispose()
+
+
+T = TypeVar("T")
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    item: T
+
+
+class Invoice(pydantic.BaseModel):
+    pages: dict[str, list[Page[Line]]]
+
+
+def test_instances_within_other_data_are_not_validated_again():
+    line, page = Line(cents=5), Page[Line](item={"cents": 5})
+    assert [one.item for one in routes(Page(item=line), Page[Line])] == [line] * 4
+    assert [one.item for one in routes(Page(item={"cents": 5}), Page[Line])] == [line] * 4
+    data = {"pages": {"a": [{"item": line}, {"item": {"cents": 5}}, page]}}
+    assert [one.pages for one in routes(data, Invoice)] == [{"a": [page] * 3}] * 4
+
+
+class Notes(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Line]
+    name: str = pydantic.Field(alias="userName")
+    _anything = None
+
+
+@pytest.mark.parametrize("value", [Size.SMALL, Line(cents=5), collections.Counter("aab"), Path("/a")])
+def test_private_attributes_and_extras_keep_their_classes(value):
+    sent = Notes(userName="a", total={"cents": 5})
+    sent._anything = value
+    assert [(one, type(one._anything)) for one in routes(sent, Notes)] == [(sent, type(sent._anything))] * 4
+
+
+def test_an_extra_does_not_replace_a_field():
+    assert {one.name for one in routes(Notes(userName="a", name={"cents": 1}), Notes)} == {"a"}
+
+
+def test_a_step_gets_a_struct_as_the_workflow_had_it():
+    sent = [Price(5)]
+    (copied,), _ = copy_arguments((sent,), {}, 1)
+    assert (copied[0].cents, copied[0] is sent[0]) == (500, False)
+
+
+def test_a_signal_keeps_its_member_of_a_union():
+    class Colour(enum.StrEnum):
+        RED = "red"
+
+    assert {type(one[0]) for one in routes([Colour.RED], list[str | Colour])} == {Colour}
+
+
+def test_a_renamed_field_is_found_by_its_alias_and_a_retyped_one_is_converted():
+    old = pydantic.create_model("Order", amount=(int, ...), line=(dict, ...))
+    cents = pydantic.Field(0, validation_alias=pydantic.AliasChoices("cents", "amount"))
+    new = pydantic.create_model("Order", cents=(after(int, to_cents), cents), line=(Line, ...))
+    order = payload.decode(payload.encode(old(amount=7, line={"cents": 1})), new)
+    assert (order.cents, order.line.cents) == (7, 100)

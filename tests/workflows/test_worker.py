@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import Client, Compacted, Timeout, Watch
 from kvstore.runs import keys, transitions
+from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.runs.store import find
 from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, step, wait_signal, workflow
 from kvstore.workflows.dispatching.recovery import CRASHES_MAX
@@ -205,7 +206,7 @@ async def test_cron_starts_one_run_per_tick_and_retention_deletes_it(cluster, kv
         async with Worker(kv, [ticking]):
             await asyncio.sleep(0.3)
     assert seconds == [(start + offset) % 60 for offset in (1, 2, 5)]
-    assert [item.key async for item in kv.scan()] == [b"workflows/cron/ticking"]
+    assert [item.key async for item in kv.scan()] == [b"workflows/cron/ticking", PAUSED_INDEXED]
 
 
 @simulated

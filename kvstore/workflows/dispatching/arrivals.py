@@ -76,7 +76,7 @@ class Arrivals:
 
     def in_order(self, waiter: Run) -> bool:
         horizon = self._horizons.get((waiter.name, waiter.priority))
-        return horizon is not None and waiter.ticket is not None and waiter.ticket.arrived_at <= horizon.reached
+        return horizon is not None and _latest_rival(waiter) <= horizon.reached
 
     async def sweep(self, first: Run, waiters: list[Item], versions: Iterable[int]) -> None:
         """Try to put `first` and the other `waiters` in order. Reviews of many gates share one sweep."""
@@ -84,8 +84,8 @@ class Arrivals:
             self._horizons = {key: one for key, one in self._horizons.items() if one.lock.locked()}
         horizon = self._horizons.setdefault((first.name, first.priority), _Horizon())
         for run in (try_decode(Run, item.value) for item in waiters):
-            if run and run.ticket and run.priority == first.priority:
-                horizon.wanted = max(horizon.wanted, run.ticket.arrived_at)
+            if run and run.priority == first.priority:
+                horizon.wanted = max(horizon.wanted, _latest_rival(run))
         begun = horizon.sweeps
         async with horizon.lock:
             if horizon.sweeps == begun:
@@ -142,8 +142,18 @@ class Arrivals:
                 failure = Failure(cause.type, message, cause.traceback)
                 return with_status(run, "paused", now_ms(self._kv), error=failure, waiting_for=reason), error
         fresh = not run.claims or run.ticket is not None
-        ticket = Ticket(gate, "waiting", run.due_at or 0, found.mod_revision if found else 0, workflow.version, fresh)
+        order = 2**63 + run.sequence if run.sequence else found.mod_revision if found else 0
+        ticket = Ticket(gate, "waiting", run.due_at or 0, order, workflow.version, fresh)
         return with_status(run, "pending", now_ms(self._kv), ticket=ticket, waiting_for=reason), None
+
+
+def _latest_rival(waiter: Run) -> int:
+    """A time by which the runs that go before the waiter had been committed.
+
+    Children and starts in transactions are dated before their predecessors commit. A worker saw them only afterwards.
+    """
+    arrived_at = waiter.ticket.arrived_at if waiter.ticket else 0
+    return max(arrived_at, waiter.updated_at) if waiter.parent or waiter.sequence else arrived_at
 
 
 def _is_rival(run: Run, like: Run) -> bool:

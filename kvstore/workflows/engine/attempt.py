@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import inspect
 import math
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -82,6 +83,7 @@ class Attempt:
         )
         self._variables = call.variables
         self._span: Any = None
+        self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
     async def run(self) -> Entry | None:
@@ -91,6 +93,17 @@ class Attempt:
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
         return await within(self._variables, self._traced(self._commit()))
+
+    def after_thread(self, callback: Callable[[], object]) -> None:
+        """Call this once the attempt was cancelled. `callback` runs on the loop when no thread is inside the step."""
+        loop = asyncio.get_running_loop()
+
+        def ended(_: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(callback)
+
+        self._thread.cancel()
+        self._thread.add_done_callback(ended)
 
     async def _traced(self, work: Coroutine[Any, Any, E]) -> E:
         run, entry, outcome = self._journal.run, self._entry, "interrupted"
@@ -177,8 +190,13 @@ class Attempt:
                 return step.function(*first, *args, **kwargs)
 
         def call_on_thread() -> Any:
-            with recycled_connections(), on_thread:
-                return call()
+            if not self._thread.set_running_or_notify_cancel():
+                return None
+            try:
+                with recycled_connections(), on_thread:
+                    return call()
+            finally:
+                self._thread.set_result(None)
 
         previous, progress, timeout = CURRENT.get(), self._progress, None
         CURRENT.set(self._context)

@@ -30,7 +30,7 @@ from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine import continuation
 from kvstore.workflows.engine.attempt import Attempt, after
 from kvstore.workflows.engine.journal import Journal, Lost
-from kvstore.workflows.engine.permits import Permits
+from kvstore.workflows.engine.permits import Permit, Permits
 from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.engine.step_limits import StepLimits
@@ -90,6 +90,7 @@ class Execution:
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
         self._orphans: list[Entry] = []  # children to cancel
+        self._children = transitions.Sequence()
         self._changed = asyncio.Event()
         self._state = State.EXECUTING
         self.stored: Outcome | None = None  # once the write that finishes the run has committed
@@ -276,10 +277,12 @@ class Execution:
             if call.kind == "child":
                 (version, arguments, origin), nonce = call.request, digest(run, call.position, run.retries)
                 child_id, parent = f"{run.id[:40]}-{nonce[:16]}", Parent(run.id, run.nonce, call.position)
+                now, sequence = self._children.date(now)
                 child = transitions.new_run(
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
-                child = call.variables.run(tracing.child_of, run, replace(child, priority=run.priority, origin=origin))
+                child = replace(child, priority=run.priority, origin=origin, sequence=sequence)
+                child = call.variables.run(tracing.child_of, run, child)
                 journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
             elif call.kind == "now":  # see `Entry.start_stamp`
                 journal.add(replace(entry, started_at=self._kv.time_corrections.real(now), due_at=now))
@@ -359,8 +362,10 @@ class Execution:
             else:
                 del self._ready[call]
                 self._interrupted.discard(call)
-                self._running[call] = task = self._loop.create_task(self._attempt(call))
-                task.add_done_callback(permit.give_back)
+                attempt = self._new_attempt(call)
+                self._running[call] = task = self._loop.create_task(self._attempt(call, attempt))
+                if call.request.step.limit is not None:
+                    task.add_done_callback(functools.partial(_give_back, permit, attempt))
         if transactional is None:
             return False
         if (permit := await self._permits.take(transactional)) is None:
@@ -369,17 +374,17 @@ class Execution:
         try:
             entry = await self._new_attempt(transactional).commit()
         finally:
-            permit.give_back()
+            permit()
         if entry is not None:
             del self._ready[transactional]
             self._attempted.appendleft((transactional, entry))  # its place in the order is already stored
             self._report(entry, began)
         return True
 
-    async def _attempt(self, call: Call) -> None:
+    async def _attempt(self, call: Call, attempt: Attempt) -> None:
         began = self._loop.time()
         try:
-            entry = await self._new_attempt(call).run()
+            entry = await attempt.run()
         except Lost:
             return  # the next round checks the lease too
         except CodecError as error:
@@ -467,3 +472,11 @@ class Execution:
             tracing.fail_execution(failure)
             logs.run_stopped(self._run, status, failure, raised, origin)
         return stored
+
+
+def _give_back(permit: Permit, attempt: Attempt, task: asyncio.Task[None]) -> None:
+    """A thread keeps its slot if the workflow has merely stopped waiting for it. One that has timed out may hang."""
+    if task.cancelled():
+        attempt.after_thread(permit)
+    else:
+        permit()

@@ -15,12 +15,7 @@ from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import Call
 from kvstore.workflows.engine.step_limits import StepLimits, label
 
-
-class Permit(NamedTuple):
-    release: Callable[[], None] = lambda: None
-
-    def give_back(self, _: object = None) -> None:
-        self.release()
+Permit = Callable[[], None]  # calling it gives the permit back
 
 
 class _Refusal(NamedTuple):
@@ -41,14 +36,14 @@ class Permits:
         """None if the step must wait."""
         journal, limits, limit = self._journal, self._limits, call.request.step.limit
         if limits is None or limit is None:
-            return Permit()
+            return lambda: None
         self._requests += 1
         attempt, wake = digest(journal.run, journal.run.claims, self._requests), journal.wake
-        permit = Permit(functools.partial(limits.give_back, call.name, limit, attempt))
+        permit = functools.partial(limits.give_back, call.name, limit, attempt)
         try:
             until = await journal.persist(functools.partial(limits.take, call.name, limit, journal.run, attempt))
         except BaseException:
-            permit.give_back()
+            permit()
             raise
         if until is None:
             return permit

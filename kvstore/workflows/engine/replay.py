@@ -184,10 +184,10 @@ class Replay(Scheduler):
 
     def receive(self, entry: Entry, read: Callable[[bytes], payload.Received]) -> Any:
         """The entry's value. Invariant: once validators have seen it, every replay rebuilds their outcome instead."""
-        if entry.validated:
-            with suppress(PayloadError):  # the hint has changed, and may still fit the value as it was sent
-                return read(entry.validated).value
-        value, validated = read(entry.value or b"")
+        received = None
+        with suppress(PayloadError):  # the hint has changed, and may still fit the value as it was sent
+            received = read(entry.validated) if entry.validated else None
+        value, validated = received or read(entry.value or b"")
         if validated:
             self.validated.append(replace(entry, validated=validated))
         return value

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from kvstore.client import Client, Compare, Delete, Item, Lease, LeasedPut, Put
+from kvstore.client import Client, Compare, Delete, Item, Lease, LeasedPut, Put, TimedPut
 from kvstore.recipes.tasks import spawn
 from kvstore.runs import transitions
 from kvstore.runs.gate_review import compacted
@@ -33,6 +33,7 @@ LINE_KEYS = 64  # that one look at the line reads
 FIRST_RECHECK_MS = 2_000  # the timer of the first run in line: a dead worker's slots end without a wake-up
 RECHECK_MS_MIN = 30_000  # the timers of the others
 RECHECK_MS_MAX = 3_600_000
+PLACE_MS = 2 * RECHECK_MS_MAX  # nobody looks at the line of a step that has lost its limits
 WOKEN_MS = 1_500  # for a woken run to ask again
 WAKE_PAUSE_SECONDS = 0.01
 
@@ -92,7 +93,7 @@ class StepLimits:
                         state = GateState(compacted(sorted([*view.starts, (now + 1, 1)])), limit.period)
                         plan.then.append(Put(0, keys.starts, encode(state)))
                 else:
-                    plan = Plan([view.turn], [Put(0, place, encode(Place(first=not ahead)))])
+                    plan = Plan([view.turn], [TimedPut(0, place, encode(Place(first=not ahead)), PLACE_MS)])
                 if (await self._kv.txn(*plan)).failed is None:
                     break
         if (view.line or view.overdue) and (view.free > granted or (granted and limit.starts)):
@@ -100,7 +101,7 @@ class StepLimits:
         if granted:
             return None
         if not ahead:
-            return view.free_at or now + FIRST_RECHECK_MS
+            return min(view.free_at or now + FIRST_RECHECK_MS, now + RECHECK_MS_MIN)  # the limit may change
         age = now - run.created_at if ahead == LINE_KEYS else 0
         return now + math.ceil(min(max(age, RECHECK_MS_MIN), RECHECK_MS_MAX) * self._kv.random.uniform(0.75, 1))
 
@@ -190,7 +191,7 @@ class StepLimits:
         if run is None or not (run.status in ("pending", "running") or label(step) in run.waiting_for):
             await self._kv.txn([_unchanged(place)], [Delete(0, place.key)])
             return False
-        marked = Plan([_unchanged(place)], [Put(0, place.key, encode(Place(woken_at=now)))])
+        marked = Plan([_unchanged(place)], [TimedPut(0, place.key, encode(Place(woken_at=now)), PLACE_MS)])
         return not needed or (await self._kv.txn(*marked | transitions.wake(Stored(run, data), now))).failed is None
 
 

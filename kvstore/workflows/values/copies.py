@@ -116,6 +116,14 @@ class _Copier:
                 self._leaves[id(value)] = value
             else:
                 self._memo[id(value)] = value
+        # `deepcopy` would call the constructor of a struct, and so its `__post_init__`.
+        structs = [
+            one for one in self._found.values() if isinstance(one, msgspec.Struct) and hasattr(one, "__post_init__")
+        ]
+        self._memo.update({id(one): copy.copy(one) for one in structs})
+        for struct in structs:
+            for name, part in zip(struct.__struct_fields__, _parts(struct), strict=True):
+                msgspec.structs.force_setattr(self._memo[id(struct)], name, self.copy(part))
 
     def copy(self, value: Any) -> Any:
         if not self._try(value):

@@ -180,30 +180,52 @@ def fields(hint: Any) -> dict[str, Any]:
 
 
 @functools.lru_cache(1024)
-def attribute(kind: Any, name: str) -> Any:
-    """The hint of an attribute that is not a field, if it has one that can be resolved."""
+def extras(kind: Any) -> Any:
+    """The hint of a model's `__pydantic_extra__`, if it has one that can be resolved."""
     with suppress(Exception):
-        for base in kind.__mro__:
-            if name in (declared := inspect.get_annotations(base)):
-                holder = types.SimpleNamespace(__annotations__={name: declared[name]})
-                shape(hint := typing.get_type_hints(holder, vars(sys.modules[base.__module__]))[name])
-                return hint
+        base = next(one for one in kind.__mro__ if "__pydantic_extra__" in inspect.get_annotations(one))
+        holder = types.SimpleNamespace(__annotations__={"hint": inspect.get_annotations(base)["__pydantic_extra__"]})
+        shape(hint := typing.get_type_hints(holder, vars(sys.modules[base.__module__]))["hint"])
+        return hint
     return Any
+
+
+@functools.lru_cache(1024)
+def within(kind: Any) -> dict[str, Any]:
+    """The hints of the classes with fields that a model's fields mention, at any depth, by name."""
+    found: dict[str, Any] = {}
+    pending = [*fields(kind).values(), extras(kind)]
+    while pending:
+        with suppress(NameError):
+            for name, hint in shape(pending.pop()).named.items():
+                if name not in found and is_record(class_of(hint)):
+                    found[name] = hint
+                    pending += fields(hint).values()
+    return found
+
+
+def is_plain(value: Any) -> bool:
+    """Whether it arrives as it is without a hint."""
+    if type(value) is dict:
+        return all(map(is_plain, value)) and all(map(is_plain, value.values()))
+    return all(map(is_plain, value)) if type(value) is list else type(value) in SCALARS
 
 
 def fits(value: Any, hint: Any) -> bool:
     """Whether the value has the classes that the hint names, so that reading it by the hint does not change it."""
-    if type(value) is hint:
-        return hint not in (list, tuple, set, frozenset, dict) or not value
+    if type(value) is hint and hint not in (list, tuple, set, frozenset, dict):
+        return True
     kind, arguments = class_of(hint := bare(hint)), get_args(hint)
     if is_union(hint):
         return any(fits(value, one) for one in arguments)
     if kind is typing.Literal:
         return any(type(one) is type(value) and one == value for one in arguments)
     if hint is Any or not isinstance(kind, type):
-        return type(value) in SCALARS
+        return is_plain(value)
     if hasattr(kind, "__required_keys__"):
-        return type(value) is dict and all(fits(one, fields(hint).get(key, ...)) for key, one in value.items())
+        return type(value) is dict and all(
+            key in fields(hint) and fits(one, fields(hint)[key]) for key, one in value.items()
+        )
     if has_fields(kind) or (needs_converter(kind) and not _describes_plain_values(kind)):
         return kind in type(value).__mro__
     own: Any = type(value)

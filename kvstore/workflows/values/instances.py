@@ -13,7 +13,10 @@ from typing import Any
 
 import msgspec
 
-from kvstore.workflows.values import hints
+from kvstore.workflows.values import hints, snapshots
+from kvstore.workflows.values.unstored import Unstored
+
+ATTRIBUTE_PACKAGES = frozenset({"collections"})  # whose classes count as data in a private attribute
 
 
 def fields_of(record: Any) -> dict[str, Any]:
@@ -33,6 +36,21 @@ def attributes_of(record: Any) -> dict[str, Any]:
         if not name.startswith("__")
         and not isinstance(inspect.getattr_static(kind, name, None), functools.cached_property)
     }
+
+
+def read_attributes(data: bytes) -> tuple[dict[str, Any], set[str]]:
+    """The stored attributes, and the names of those whose classes this process does not have."""
+    stored = msgspec.msgpack.decode(data) if data else {}
+    values = {name: snapshots.Reader(ATTRIBUTE_PACKAGES).read(one) for name, one in stored.items()}
+    missing = {name for name, one in values.items() if type(one) is Unstored}
+    return {name: one for name, one in values.items() if name not in missing}, missing
+
+
+def former_names(kind: Any, name: str) -> list[str]:
+    """The aliases of a model's field, under which an earlier version of the class may have stored it."""
+    field = kind.model_fields[name] if hints.is_base_model(kind) else None
+    alias = getattr(field, "validation_alias", None)
+    return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str) and one not in kind.model_fields]
 
 
 def blank(kind: Any) -> Any:

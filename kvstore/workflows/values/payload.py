@@ -2,7 +2,8 @@
 
 Plain values take one call of msgspec in each direction. Only the others pass through writer and reader.
 
-Invariant: stored bytes never select a class of the application. Only the reader's type hints do.
+Invariant: stored bytes never select a class of the application; only the reader's type hints do. Private attributes
+           have no hints, and may select loaded classes that hold data: see snapshots.
 Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
 """
 
@@ -154,7 +155,7 @@ class Payloads:
             data = msgspec.msgpack.encode(value)
         except TypeError:
             return Writer(self.converter, zones=self.rules, classes=True).write(value)
-        classes = _needs_classes(value, data, hint)
+        classes = _needs_classes(value, hint)
         if classes or (self.rules and _TIMESTAMP.search(data)):
             with suppress(TypeError, RecursionError):  # only msgspec can store a dataclass as the key of a dict
                 return Writer(self.converter, zones=self.rules, classes=classes).write(value)
@@ -220,13 +221,13 @@ def _codec_failed(problem: str) -> NoReturn:
     raise CodecError(problem)
 
 
-def _needs_classes(value: object, data: bytes, hint: Any) -> bool:
+def _needs_classes(value: object, hint: Any) -> bool:
     """Whether the reader may have to choose a member of a union, or to notice an instance of a subclass."""
     if hint is Any or value is None or type(value) in (str, int, bool, float):
         return False
     try:
         if hint is _UNKNOWN:
-            return bool(msgspec.msgpack.decode(data) != value)
+            return not hints.is_plain(value)
         shape = hints.shape(hint)
     except _ERRORS:
         return False

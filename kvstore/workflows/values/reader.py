@@ -15,7 +15,6 @@ from typing import Any, get_args
 
 import msgspec
 
-from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, instances
 from kvstore.workflows.values.hints import Converter
@@ -92,7 +91,7 @@ class Reader:
 
     def _record(self, node: Any, hint: Any) -> Any:
         kind = hints.class_of(hint)
-        note = node.note if isinstance(node, Noted) and kind.__name__ in node.note.classes else None
+        note = node.note if isinstance(node, Noted) and _is_instance(node.note, kind) else None
         if not hints.is_root_model(kind):
             _check_subclass(node, (kind,))
         if note and note.whole:
@@ -102,7 +101,7 @@ class Reader:
                 with suppress(Exception):
                     return self._rebuild(node, hint)
             self.validated = True
-            return instances.validate(_strip(node), hint)
+            return instances.validate(self._unvalidated(unwrap(node), kind), hint)
         found = self._fields(unwrap(node), hint, Note())
         if hints.is_record(kind):
             self.validated |= hints.is_active(kind)
@@ -111,6 +110,16 @@ class Reader:
             raise ValueError(f"Object missing required field `{missing[0]}`")
         return kind(**found)
 
+    def _unvalidated(self, node: Any, model: Any) -> Any:
+        """Data for the model to validate. The instances within it are rebuilt, so that pydantic leaves them alone."""
+        if isinstance(node, Noted) and node.note.whole:
+            known = hints.within(model)
+            if (hint := next(filter(None, map(known.get, node.note.classes)), None)) is not None:
+                return self.read(node, hint)
+        if isinstance(value := unwrap(node), dict):
+            return {_strip(key): self._unvalidated(one, model) for key, one in value.items()}
+        return [self._unvalidated(one, model) for one in value] if isinstance(value, list) else value
+
     def _rebuild(self, node: Noted, hint: Any) -> Any:
         kind, value, note = hints.class_of(hint), node.value, node.note
         if hints.is_root_model(kind):
@@ -118,10 +127,9 @@ class Reader:
         self._models += hints.is_model(kind)
         try:
             found = self._fields(value, hint, note)
-            attributes = envelope.load(note.attributes, Noted, zones=True) if note.attributes else {}
-            attributes = {name: self._as_stored(one, hints.attribute(kind, name)) for name, one in attributes.items()}
         finally:
             self._models -= hints.is_model(kind)
+        attributes, unreadable = instances.read_attributes(note.attributes)
         if serialized := [name for name in note.remade if name in hints.fields(hint) and name not in found]:
             made = instances.validate(_strip(node), hint)
             found |= {name: getattr(made, name) for name in serialized}
@@ -130,8 +138,9 @@ class Reader:
             issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults
         )
         given, found = found.keys() - note.unset, found | added
-        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys()
-        if gained or set(note.remade) - found.keys():
+        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade}
+        self.validated |= bool(gained or unreadable)
+        if gained or unreadable or set(note.remade) - found.keys():
             record = instances.remake(kind, found)
         elif issubclass(kind, msgspec.Struct) or (not note.whole and hints.is_base_model(kind)):
             record = instances.construct(kind, found)
@@ -139,7 +148,11 @@ class Reader:
             record = instances.blank(kind)
         if hints.is_base_model(kind):
             allowed = kind.model_config.get("extra") == "allow"
-            extra = {key: self._as_stored(one) for key, one in value.items() if allowed and key not in found}
+            extra = {
+                key: self._as_stored(one, hints.extras(kind))
+                for key, one in value.items()
+                if allowed and key not in found
+            }
             object.__setattr__(record, "__pydantic_fields_set__", given | extra.keys())
             if not hints.is_root_model(kind):
                 object.__setattr__(record, "__pydantic_extra__", extra if allowed else None)
@@ -154,7 +167,9 @@ class Reader:
         elif config and config.tag is not None and _expect(value, dict).get(config.tag_field, config.tag) != config.tag:
             raise ValueError(f"Expected the tag {config.tag!r}")
         for name, key in keys.items():
-            if key not in _expect(value, dict) or (name in note.remade and name in note.loose):
+            if key not in _expect(value, dict):  # it may have been renamed
+                key = next((one for one in instances.former_names(kind, name) if one in value), key)
+            if key not in value or (name in note.remade and name in note.loose):
                 continue
             try:
                 found[name] = (self._as_stored if name in note.loose else self.read)(value[key], declared[name])
@@ -227,6 +242,11 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
             tag = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
             if lost := sorted(map(str, node.value.keys() - {tag, *hints.stored_names(kind).values()})):
                 raise ValueError(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
+
+
+def _is_instance(note: Note, kind: Any) -> bool:
+    """An instance of the generic model `Page` also counts as one of `Page[Item]`."""
+    return kind.__name__ in note.classes or (note.whole and kind.__name__.partition("[")[0] == note.classes[0])
 
 
 def _revalidated_by_0_4(kind: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Converts the values inside an exception to MessagePack data and back. No type hints describe them, so the data does.
+"""Converts attributes of exceptions and private attributes to MessagePack data and back. They have no type hints.
 
 None, bool, int, float, str and bytes stand for themselves. Any other value is a list that starts with a tag.
 

@@ -18,12 +18,38 @@ from msgspec.structs import replace
 
 from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
-from kvstore.workflows.values import hints, instances
+from kvstore.workflows.values import hints, instances, snapshots
 from kvstore.workflows.values.hints import Converter
 
 ATTRIBUTE_BYTES_MAX = 64 * 1024  # in one payload. Further attributes are made again by their classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
 _COLLECTIONS = (list, tuple, set, frozenset)
+
+
+class _Attributes(snapshots.Writer):
+    """Stores what instances hold beside their fields. No hints describe that, so the data names its classes."""
+
+    def __init__(self) -> None:
+        super().__init__(instances.ATTRIBUTE_PACKAGES, ATTRIBUTE_BYTES_MAX, 0)
+        self.records: set[int] = set()  # that the payload has so far
+        self.referred: set[int] = set()  # those of them that an attribute refers to
+
+    def write(self, record: Any, remade: list[str]) -> bytes:
+        kept = {}
+        for name, value in instances.attributes_of(record).items():
+            lost, budget, data = self._lost, self.budget, self.part(value, name)
+            if lost == self._lost:
+                kept[name] = data
+            else:
+                self.budget = budget
+                remade.append(name)
+        return msgspec.msgpack.encode(kept) if kept else b""
+
+    def _compound(self, value: Any, what: str) -> Any:
+        if id(value) in self.records:  # a copy would not be the same object
+            self.referred.add(id(value))
+            raise ValueError
+        return super()._compound(value, what)
 
 
 class Writer:
@@ -36,9 +62,7 @@ class Writer:
         self._notes: dict[int, Note] = {}
         self._count = 0
         self._in_model = False
-        self._records: set[int] = set()  # that have been written, or are being written
-        self._referred: set[int] = set()  # those of them that an attribute refers to
-        self._attribute_bytes = 0
+        self._attributes = _Attributes()
 
     def write(self, value: object) -> bytes:
         body = msgspec.msgpack.encode(self._visit(value))
@@ -93,12 +117,17 @@ class Writer:
         kind: Any = type(record)
         outer, self._in_model = self._in_model, self._in_model or hints.is_model(kind)
         converted, remade = self._notes.pop(place, None), list[str]()
-        self._records.add(id(record))
+        self._attributes.records.add(id(record))
         if hints.is_root_model(kind):
             self._count = place
             stored = self._field(record, "root", record.root, remade)
         elif hints.is_model(kind):
-            values = instances.fields_of(record) | (getattr(record, "__pydantic_extra__", None) or {})
+            values = instances.fields_of(record)
+            values |= {
+                key: one
+                for key, one in (getattr(record, "__pydantic_extra__", None) or {}).items()
+                if key not in values
+            }
             stored = {self._visit(name): self._field(record, name, one, remade) for name, one in values.items()}
         else:
             self._count = place
@@ -119,39 +148,10 @@ class Writer:
         with suppress(NameError):  # the reader reports a hint that cannot be resolved
             declared = hints.fields(kind)
             loose += (name for name, one in instances.fields_of(record).items() if not hints.fits(one, declared[name]))
-        attributes = self._attributes(record, remade)
-        if id(record) in self._referred:  # its hooks have linked its parts to it, and must do so again
+        attributes = self._attributes.write(record, remade)
+        if id(record) in self._attributes.referred:  # its hooks have linked its parts to it, and must do so again
             remade.append("")
         return Note(_names(kind), unset, whole=True, loose=tuple(loose), attributes=attributes, remade=tuple(remade))
-
-    def _attributes(self, record: Any, remade: list[str]) -> bytes:
-        if not (held := instances.attributes_of(record)):
-            return b""
-        kind: Any = type(record)
-        kept, data = {}, b""
-        with suppress(TypeError, ValueError, OverflowError, RecursionError):
-            kept = {
-                name: one for name, one in held.items() if self._is_data(one, hints.shape(hints.attribute(kind, name)))
-            }
-            inner = Writer(self._converter, zones=True, classes=True)
-            inner._records, inner._in_model = self._records, self._in_model
-            data = inner.write(kept) if kept else b""
-        if self._attribute_bytes + len(data) > ATTRIBUTE_BYTES_MAX:
-            data = b""
-        self._attribute_bytes += len(data)
-        remade += (name for name in held if not data or name not in kept)
-        return data
-
-    def _is_data(self, value: Any, shape: hints.Shape) -> bool:
-        """Whether a reader with this hint gets an equal value, which refers to no other part of the payload."""
-        kind = type(value)
-        if kind in _COLLECTIONS or kind is dict:
-            return all(self._is_data(one, shape) for one in (value.items() if kind is dict else value))
-        if id(value) in self._records:
-            self._referred.add(id(value))
-            return False
-        hinted = kind.__name__ in shape.named and (hints.is_record(kind) or issubclass(kind, enum.Enum))
-        return hinted or kind in hints.SCALARS or kind in hints.STANDARD.values()
 
     def _field(self, model: Any, name: str, value: Any, remade: list[str]) -> Any:
         place, noted, in_model = self._count, len(self._notes), self._in_model
