@@ -2,7 +2,8 @@
 
 Invariant: while the `PAUSED_INDEXED` key exists, every paused run has its key in the index. Workers before 0.5.0 write
            no such keys, so the marker is removed when one is seen, and restored once the index has been completed.
-Invariant: older clients can leave a key behind when they retry or cancel a run, so the first CHECKS_MAX are checked.
+Invariant: a key may be left behind in a step's line, and by an older client in the index. The first ones are therefore
+           checked against their records, and workers delete those that fail.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from kvstore.operations import Compare, Delete, Item, Page, Put
 from kvstore.runs import keys, queries
-from kvstore.runs.gates import Gate
+from kvstore.runs.gates import Gate, may_wait_for_step
 from kvstore.runs.keys import PARTITIONS, PAUSED_INDEXED, ROOT, STEPS, RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run, try_decode
@@ -57,8 +58,12 @@ async def take(store: KeyStore, *, repair: bool = False) -> Census:
 
     indexed = await store.get_record(PAUSED_INDEXED)
     await asyncio.gather(*map(count, range(PARTITIONS)))
+    checks = PARTITIONS * CHECKS_MAX
     async for page in _pages(store, STEPS):
-        at_steps.update(filter(None, (keys.step_in_line(item.key) for item in page)))
+        places = [(item, step) for item in page if (step := keys.step_in_line(item.key))]
+        valid = await asyncio.gather(*(_is_in_line(store, *one, repair=repair) for one in places[:checks]))
+        checks -= len(valid)
+        at_steps.update(step for at, (_, step) in enumerate(places) if at >= len(valid) or valid[at])
     return Census(paused if indexed else None, at_gates, at_steps)
 
 
@@ -99,3 +104,12 @@ async def _is_paused(store: Store, item: Item, *, repair: bool) -> bool:
         unchanged = Compare(RunKeys(run_id).record, "mod_revision", "==", found.mod_revision if found else 0)
         await store.txn([unchanged], [Delete(0, item.key)], [])
     return False
+
+
+async def _is_in_line(store: Store, place: Item, step: str, *, repair: bool) -> bool:
+    run_id = keys.unescape(place.key.rpartition(b"/")[2])
+    found = await store.get_record(RunKeys(run_id).record) if run_id else None
+    waits = may_wait_for_step(try_decode(Run, found.value) if found else None, step)
+    if repair and not waits:
+        await store.txn([Compare(place.key, "mod_revision", "==", place.mod_revision)], [Delete(0, place.key)], [])
+    return waits

@@ -26,7 +26,7 @@ _NOTED_INPUT = b"\x83\xa6$notes"  # a map of three entries, and its first key
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     classes: tuple[str, ...] = ()  # the names of the value's class and of its bases
-    unset: tuple[str, ...] = ()  # fields of a pydantic model
+    unset: tuple[str, ...] = ()  # fields and private attributes of a pydantic model
     offset: float | None = None  # of a datetime, in seconds
     zone: str = ""
     # Since 0.5.0, for instances of classes with fields:

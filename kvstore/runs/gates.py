@@ -109,6 +109,16 @@ def needs_gate(run: Run) -> bool:
     return not run.claims or (run.retried_at == run.updated_at and not run.resumed)
 
 
+def step_label(step: str) -> str:
+    """In `Run.waiting_for`."""
+    return f"limit of step {step!r}"
+
+
+def may_wait_for_step(run: Run | None, step: str) -> bool:
+    """A run does not leave a step's line when it is cancelled or deleted, or stops waiting."""
+    return run is not None and (run.status in ("pending", "running") or step_label(step) in run.waiting_for)
+
+
 def holder_priority(slot: Item) -> int:
     return int(slot.value) if re.fullmatch(rb"-?\d{1,7}", slot.value) else 0
 

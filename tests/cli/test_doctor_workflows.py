@@ -119,6 +119,9 @@ async def test_paused_and_limited_runs_are_counted_however_many_others_exist(clu
         assert metric(worker, "paused_runs", workflow="limited") == 150
         assert metric(worker, "runs_at_limit", workflow="limited") == 40
         assert metric(worker, "runs_at_step_limit", step="rare") == 4
+        for run in await runs.list():
+            await runs.delete(run.id, force=True)
+        assert await counts_of(kv) == []
 
 
 @simulated

@@ -62,7 +62,7 @@ async def test_the_rate_covers_retries_and_is_used_up(cluster, kv, runs):
     async with Worker(kv, [service.flow]), Worker(kv, [service.flow]):
         await finish(runs, service.flow, 20)
     assert len(service.begun) == 60
-    assert min(later - earlier for earlier, later in zip(service.begun, service.begun[5:], strict=False)) > 0.9
+    assert min(later - earlier for earlier, later in zip(service.begun, service.begun[5:], strict=False)) > 0.99
     assert service.duration < 14
     assert await waiting_keys(kv) == []
 
@@ -137,7 +137,7 @@ async def test_a_transactional_step_has_limits_too(cluster, kv, runs):
 @pytest.mark.slow
 def test_limits_hold_while_the_cluster_fails():
     async def main(cluster):
-        service = Service(seconds=0.3, failures=1, concurrency=3, rate_limit=(8, 1))
+        service = Service(seconds=0.3, failures=1, concurrency=3, rate_limit=(8, 2))
         async with (
             cluster.client(timeout=600) as kv,
             Worker(kv, [service.flow], lease_ttl=600),  # one that has lost its lease may still be inside an attempt
@@ -145,6 +145,7 @@ def test_limits_hold_while_the_cluster_fails():
         ):
             await finish(Workflows(kv), service.flow, 40)
         assert (service.peak, len(service.begun)) == (3, 80)
+        assert min(later - earlier for earlier, later in zip(service.begun, service.begun[8:], strict=False)) > 1.9
 
     simulate(main, seeds=3)
 

@@ -79,6 +79,9 @@ MODEL_FIELDS = [
     (pydantic.SecretStr, "secret"),
     (pydantic.HttpUrl, "https://example.com/"),
     (pydantic.FutureDate, "2999-01-01"),
+    (list[pydantic.IPvAnyAddress], ["10.0.0.1", "::1"]),
+    (pydantic.JsonValue, {"a": [1, {"b": None}]}),
+    (after(str | Path, lambda text: Path(text)), "/a"),
     (Line, {"cents": 1}),
     (Lines, {"cents": 1}),
     (collections.deque[Line], [{"cents": 1}]),
@@ -110,7 +113,7 @@ def generate(rng, depth=0):
     if family == "model":
         config["frozen"] = rng.random() < 0.5
         if rng.random() < 0.5:
-            annotations["_size"] = Size
+            annotations |= {"_size": Size, "_never_set": int}
             body |= {"_token": pydantic.PrivateAttr(default_factory=fresh_id), "_size": Size.SMALL}
         kind = type(name, (pydantic.BaseModel,), body | {"__annotations__": annotations, "model_config": config})
     else:
@@ -427,3 +430,29 @@ def test_a_renamed_field_is_found_by_its_alias_and_a_retyped_one_is_converted():
     new = pydantic.create_model("Order", cents=(after(int, to_cents), cents), line=(Line, ...))
     order = payload.decode(payload.encode(old(amount=7, line={"cents": 1})), new)
     assert (order.cents, order.line.cents) == (7, 100)
+
+
+@dataclass
+class Work:
+    items: list[str]
+
+    def __post_init__(self):
+        self.pending = self.items
+
+
+def test_an_attribute_that_is_a_field_stays_the_same_object():
+    assert [one.pending is one.items for one in routes(Work(["a"]), Work)] == [True] * 4
+
+
+def test_a_class_that_would_crash_the_decoder_is_refused():
+    @dataclass
+    class Row(dict):
+        a: int
+
+        def __post_init__(self):
+            self["a"] = self.a
+
+    with pytest.raises(PayloadError, match="derives from a container"):
+        signature(Row).check_definition(parameters=True)
+    with pytest.raises(PayloadError):
+        payload.decode(payload.encode({"a": 3}), Row)

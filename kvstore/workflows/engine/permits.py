@@ -10,10 +10,11 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from kvstore.runs.gates import step_label
 from kvstore.workflows.context import digest
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import Call
-from kvstore.workflows.engine.step_limits import StepLimits, label
+from kvstore.workflows.engine.step_limits import StepLimits
 
 Permit = Callable[[], None]  # calling it gives the permit back
 
@@ -61,4 +62,4 @@ class Permits:
         return min((self._refusals[call.name].until for call in calls if self.holds_back(call)), default=None)
 
     def describe(self, calls: Iterable[Call]) -> list[str]:
-        return list(dict.fromkeys(label(call.name) for call in calls if self.holds_back(call)))
+        return list(dict.fromkeys(step_label(call.name) for call in calls if self.holds_back(call)))

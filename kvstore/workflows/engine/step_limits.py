@@ -6,6 +6,7 @@ its place for a moment, after which it no longer holds the others up.
 
 Invariant: whatever takes a permit or joins the line requires the `turn` key that it read first, and whatever takes or
            returns a permit rewrites it. No limit is exceeded, and no run joins the line past a returned permit.
+Invariant: a start is recorded for a time just ahead. If the commit takes longer than that, the attempt asks again.
 Invariant: a slot is attached to its worker's lease, so a dead worker holds none.
 """
 
@@ -23,7 +24,7 @@ from kvstore.client import Client, Compare, Delete, Item, Lease, LeasedPut, Put,
 from kvstore.recipes.tasks import spawn
 from kvstore.runs import transitions
 from kvstore.runs.gate_review import compacted
-from kvstore.runs.gates import GateState
+from kvstore.runs.gates import GateState, may_wait_for_step
 from kvstore.runs.keys import RunKeys, StepKeys, unescape
 from kvstore.runs.records import Limit, Record, Run, Time, encode, try_decode
 from kvstore.runs.transitions import Plan, Stored
@@ -38,10 +39,6 @@ WOKEN_MS = 1_500  # for a woken run to ask again
 WAKE_PAUSE_SECONDS = 0.01
 
 
-def label(step: str) -> str:
-    return f"limit of step {step!r}"
-
-
 class Place(Record, frozen=True):
     """A run in a step's line."""
 
@@ -52,7 +49,6 @@ class Place(Record, frozen=True):
 class _View(NamedTuple):
     turn: Compare
     starts: list[tuple[int, int]]  # within the period
-    slots: list[bytes]
     line: list[tuple[Item, Place]]  # its first runs
     overdue: list[Item]  # woken runs that have not asked again
     free: int  # permits
@@ -65,6 +61,7 @@ class StepLimits:
     def __init__(self, kv: Client, lease: Lease, retrier: Retrier) -> None:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._closed = False
+        self._commit_ms = 0.0  # how long recent permits took at most
         self._kv = kv
         self._lease = lease
         self._retrier = retrier
@@ -79,23 +76,29 @@ class StepLimits:
         """
         keys = StepKeys(step)
         slot, place = keys.slot(attempt), keys.place(run.priority, run.created_at, run.id)
+        missed = None  # the start that an earlier round recorded
         async with self._locks[step]:
             while True:
-                view, now = await self._look(keys, limit), now_ms(self._kv)
-                ahead = sum(item.key < place for item, _ in view.line)
-                if slot in view.slots:  # an earlier request was applied
-                    return None
+                view, now = await self._look(keys, limit, slot, missed), now_ms(self._kv)
+                ahead, start = sum(item.key < place for item, _ in view.line), now + math.ceil(2 * self._commit_ms) + 2
                 if granted := ahead < min(view.free, LINE_KEYS):
-                    plan = Plan([view.turn], [Put(0, keys.turn, b""), Delete(0, place)])
+                    then: list[Put | Delete] = [Put(0, keys.turn, b""), Delete(0, place)]
                     if limit.concurrency:
-                        plan.then.append(LeasedPut(0, slot, b"", self._lease.id))
-                    if limit.starts:  # `now` is rounded down
-                        state = GateState(compacted(sorted([*view.starts, (now + 1, 1)])), limit.period)
-                        plan.then.append(Put(0, keys.starts, encode(state)))
-                else:
-                    plan = Plan([view.turn], [TimedPut(0, place, encode(Place(first=not ahead)), PLACE_MS)])
-                if (await self._kv.txn(*plan)).failed is None:
+                        then.append(LeasedPut(0, slot, b"", self._lease.id))
+                    if limit.starts:
+                        state = GateState(compacted(sorted([*view.starts, (start, 1)])), limit.period)
+                        then.append(Put(0, keys.starts, encode(state)))
+                else:  # an earlier round or request may have taken the slot
+                    then = [TimedPut(0, place, encode(Place(first=not ahead)), PLACE_MS), Delete(0, slot)]
+                if (await self._kv.txn([view.turn], then)).failed is not None:
+                    continue
+                if not (granted and limit.starts):
                     break
+                done = now_ms(self._kv)
+                self._commit_ms = max(done - now, self._commit_ms / 2)
+                if done < start:
+                    break
+                missed = start
         if (view.line or view.overdue) and (view.free > granted or (granted and limit.starts)):
             self._wake_soon(step, limit)
         if granted:
@@ -127,13 +130,19 @@ class StepLimits:
             self._tasks[task := spawn(work())] = None
             task.add_done_callback(self._tasks.pop)
 
-    async def _look(self, keys: StepKeys, limit: Limit) -> _View:
+    async def _look(self, keys: StepKeys, limit: Limit, own_slot: bytes = b"", own_start: int | None = None) -> _View:
+        """What the asking attempt already has does not count."""
         turn = await self._kv.get_record(keys.turn)
         state, slots, line = await asyncio.gather(
-            self._kv.get(keys.starts), self._scan(keys.slots, limit.concurrency), self._scan(keys.line, LINE_KEYS)
+            self._kv.get(keys.starts),
+            self._scan(keys.slots, limit.concurrency and limit.concurrency + 1),
+            self._scan(keys.line, LINE_KEYS),
         )
         now, stored = now_ms(self._kv), try_decode(GateState, state or b"") or GateState()
         starts = [entry for entry in stored.starts if entry[0] + limit.period > now]
+        if (own_start, 1) in starts:
+            del starts[starts.index((own_start or 0, 1))]
+        slots = [item for item in slots if item.key != own_slot]
         allowed = limit.starts - sum(count for _, count in starts) if limit.starts else LINE_KEYS
         free = max(min(allowed, limit.concurrency - len(slots) if limit.concurrency else allowed), 0)
         unchanged = Compare(keys.turn, "mod_revision", "==", turn.mod_revision if turn else 0)
@@ -141,7 +150,7 @@ class StepLimits:
         places = [(item, try_decode(Place, item.value) or Place()) for item in line]
         overdue = [item for item, one in places if one.woken_at is not None and abs(now - one.woken_at) > WOKEN_MS]
         waiting = [(item, one) for item, one in places if item not in overdue]
-        return _View(unchanged, starts, [item.key for item in slots], waiting, overdue, free, free_at)
+        return _View(unchanged, starts, waiting, overdue, free, free_at)
 
     async def _scan(self, prefix: bytes, limit: int) -> list[Item]:
         return [item async for item in self._kv.scan(prefix=prefix, limit=limit)] if limit else []
@@ -188,7 +197,7 @@ class StepLimits:
         run_id = unescape(place.key.rpartition(b"/")[2])
         data = (await self._kv.get(RunKeys(run_id).record) if run_id else None) or b""
         run, now = try_decode(Run, data), now_ms(self._kv)
-        if run is None or not (run.status in ("pending", "running") or label(step) in run.waiting_for):
+        if run is None or not may_wait_for_step(run, step):
             await self._kv.txn([_unchanged(place)], [Delete(0, place.key)])
             return False
         marked = Plan([_unchanged(place)], [TimedPut(0, place.key, encode(Place(woken_at=now)), PLACE_MS)])

@@ -220,15 +220,17 @@ def fits(value: Any, hint: Any) -> bool:
         return any(fits(value, one) for one in arguments)
     if kind is typing.Literal:
         return any(type(one) is type(value) and one == value for one in arguments)
-    if hint is Any or not isinstance(kind, type):
-        return is_plain(value)
+    if hint is Any or not isinstance(kind, type):  # such as the reference in a recursive alias
+        return hint is Any and is_plain(value)
     if hasattr(kind, "__required_keys__"):
         return type(value) is dict and all(
             key in fields(hint) and fits(one, fields(hint)[key]) for key, one in value.items()
         )
-    if has_fields(kind) or (needs_converter(kind) and not _describes_plain_values(kind)):
-        return kind in type(value).__mro__
     own: Any = type(value)
+    if has_fields(kind):
+        return kind in own.__mro__
+    if needs_converter(kind) and not _describes_plain_values(kind):  # `IPvAnyAddress` stands for other classes
+        return kind in own.__mro__ or needs_converter(own)
     if own is not kind:
         return False
     if kind is dict:
@@ -285,7 +287,14 @@ def _shape(root: Any) -> Shape:
         else:
             foreign.append(kind)
     named = {kind.__name__: hint for hint in reversed(seen) if isinstance(kind := class_of(hint), type)}
-    return Shape(native and not foreign, tuple(records), tuple(foreign), problem, any(map(is_active, records)), named)
+    return Shape(
+        native and not (foreign or problem),
+        tuple(records),
+        tuple(foreign),
+        problem,
+        any(map(is_active, records)),
+        named,
+    )
 
 
 _cached_shape = functools.lru_cache(1024)(_shape)
@@ -297,13 +306,15 @@ def _cannot_be_built(kind: Any) -> str:
     declared = getattr(kind, "__dataclass_fields__", {}).values()
     if not is_model(kind) and any(isinstance(one.type, dataclasses.InitVar) for one in declared):
         return f"{kind.__name__} has an InitVar, which is not stored"
+    if issubclass(kind, dict | list | set) and has_hooks(kind):  # msgspec would run them on an uninitialized container
+        return f"{kind.__name__} has hooks and derives from a container, whose items are not stored"
     return ""
 
 
 def _accepted(hint: Any) -> bool:
     try:
         msgspec.msgpack.Decoder(hint)
-    except TypeError:
+    except (TypeError, NotImplementedError):
         return False
     return True
 

@@ -16,6 +16,7 @@ import msgspec
 from kvstore.workflows.values import hints, snapshots
 from kvstore.workflows.values.unstored import Unstored
 
+SAME_AS = "same as"  # the key of a map that stands for a field's own container. A snapshot is never a map
 ATTRIBUTE_PACKAGES = frozenset({"collections"})  # whose classes count as data in a private attribute
 
 
@@ -38,10 +39,14 @@ def attributes_of(record: Any) -> dict[str, Any]:
     }
 
 
-def read_attributes(data: bytes) -> tuple[dict[str, Any], set[str]]:
+def read_attributes(data: bytes, found: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
     """The stored attributes, and the names of those whose classes this process does not have."""
     stored = msgspec.msgpack.decode(data) if data else {}
-    values = {name: snapshots.Reader(ATTRIBUTE_PACKAGES).read(one) for name, one in stored.items()}
+    read = snapshots.Reader(ATTRIBUTE_PACKAGES).read
+    values = {
+        name: found.get(one[SAME_AS], Unstored(name)) if isinstance(one, dict) else read(one)
+        for name, one in stored.items()
+    }
     missing = {name for name, one in values.items() if type(one) is Unstored}
     return {name: one for name, one in values.items() if name not in missing}, missing
 

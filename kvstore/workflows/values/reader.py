@@ -32,6 +32,10 @@ def unwrap(node: Any) -> Any:
     return node.value if isinstance(node, Noted) else node
 
 
+class _LosesFields(ValueError):
+    """Reading a subclass by the hint of its base would drop data."""
+
+
 class Reader:
     """`whole` is whether the payload has instances that were stored whole."""
 
@@ -124,21 +128,22 @@ class Reader:
         kind, value, note = hints.class_of(hint), node.value, node.note
         if hints.is_root_model(kind):
             value = {"root": Noted(value, note.root) if note.root and note.root.classes else value}
+        unread: list[str] = []
         self._models += hints.is_model(kind)
         try:
-            found = self._fields(value, hint, note)
+            found = self._fields(value, hint, note, unread if hints.is_model(kind) and note.whole else None)
         finally:
             self._models -= hints.is_model(kind)
-        attributes, unreadable = instances.read_attributes(note.attributes)
-        if serialized := [name for name in note.remade if name in hints.fields(hint) and name not in found]:
+        if unread:  # only the model itself can read these fields, or tell what is wrong with them
             made = instances.validate(_strip(node), hint)
-            found |= {name: getattr(made, name) for name in serialized}
+            found |= {name: getattr(made, name) for name in unread}
+        attributes, unreadable = instances.read_attributes(note.attributes, found)
         added = instances.defaults(kind, found)  # the class has gained fields, or the struct omits defaults
         self.validated |= bool(added) and not (
             issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults
         )
         given, found = found.keys() - note.unset, found | added
-        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade}
+        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade, *note.unset}
         self.validated |= bool(gained or unreadable)
         if gained or unreadable or set(note.remade) - found.keys():
             record = instances.remake(kind, found)
@@ -158,7 +163,8 @@ class Reader:
                 object.__setattr__(record, "__pydantic_extra__", extra if allowed else None)
         return instances.fill(record, {name: found[name] for name in hints.fields(hint) if name in found} | attributes)
 
-    def _fields(self, value: Any, hint: Any, note: Note) -> dict[str, Any]:
+    def _fields(self, value: Any, hint: Any, note: Note, unread: list[str] | None = None) -> dict[str, Any]:
+        """With `unread`, a field that cannot be read is listed there instead of raising."""
         kind, declared, found = hints.class_of(hint), hints.fields(hint), {}
         keys, config = hints.stored_names(kind), getattr(kind, "__struct_config__", None)
         if issubclass(kind, tuple) or (config and config.array_like):
@@ -169,13 +175,18 @@ class Reader:
         for name, key in keys.items():
             if key not in _expect(value, dict):  # it may have been renamed
                 key = next((one for one in instances.former_names(kind, name) if one in value), key)
-            if key not in value or (name in note.remade and name in note.loose):
+            if key not in value:
                 continue
             try:
+                if name in note.remade and name in note.loose:
+                    raise TypeError("it was stored by its model's serializer")
                 found[name] = (self._as_stored if name in note.loose else self.read)(value[key], declared[name])
+            except _LosesFields:
+                raise
             except Exception as error:  # from the converter and pydantic, too
-                if name not in note.remade:
+                if unread is None:
                     raise ValueError(f"field `{key}`: {error}") from None
+                unread.append(name)
         return found
 
     def _choose(self, node: Any, members: tuple[Any, ...]) -> Any:
@@ -201,6 +212,8 @@ class Reader:
             try:
                 result = self.read(node, member)
             except Exception as error:  # from the user's validators and converter, too
+                if isinstance(error, _LosesFields) and len(members) == 1:
+                    raise
                 errors.append(str(error) if len(members) == 1 else f"as {_listed([member])}: {error}")
                 continue
             if not (isinstance(value, dict) and hints.has_fields(kind := hints.class_of(member))):
@@ -241,7 +254,7 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
         for kind in (one for one in records if one.__name__ in bases):
             tag = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
             if lost := sorted(map(str, node.value.keys() - {tag, *hints.stored_names(kind).values()})):
-                raise ValueError(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
+                raise _LosesFields(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
 
 
 def _is_instance(note: Note, kind: Any) -> bool:

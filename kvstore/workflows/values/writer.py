@@ -35,8 +35,12 @@ class _Attributes(snapshots.Writer):
         self.referred: set[int] = set()  # those of them that an attribute refers to
 
     def write(self, record: Any, remade: list[str]) -> bytes:
-        kept = {}
+        kept: dict[str, Any] = {}
         for name, value in instances.attributes_of(record).items():
+            same = (field for field, one in instances.fields_of(record).items() if one is value)
+            if type(value) in (list, dict, set) and (field := next(same, None)):
+                kept[name] = {instances.SAME_AS: field}
+                continue
             lost, budget, data = self._lost, self.budget, self.part(value, name)
             if lost == self._lost:
                 kept[name] = data
@@ -144,6 +148,8 @@ class Writer:
             return Note(_names(kind), whole=hints.is_active(kind))
         given = getattr(record, "model_fields_set", hints.field_names(kind))
         unset = tuple(name for name in hints.field_names(kind) if name not in given)
+        private = getattr(kind, "__private_attributes__", {})
+        unset += tuple(name for name in private if name not in record.__pydantic_private__)
         loose: list[str] = []
         with suppress(NameError):  # the reader reports a hint that cannot be resolved
             declared = hints.fields(kind)
@@ -170,7 +176,8 @@ class Writer:
 
 @functools.lru_cache(1024)
 def _names(kind: type) -> tuple[str, ...]:
-    return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:] if hints.is_record(base)))
+    listed = hints.needs_converter if hints.needs_converter(kind) else hints.is_record  # a PosixPath is a Path
+    return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:-1] if listed(base)))
 
 
 def _layout(record: Any) -> Any:
