@@ -280,7 +280,7 @@ class Basket:
 
     def __post_init__(self):
         self.items.append("fee")
-        self.lock = threading.Lock()
+        self.lock, self.count = threading.Lock(), self.items.__len__
 
 
 def test_attributes_that_cannot_be_stored_are_made_again():
@@ -292,7 +292,8 @@ def test_attributes_that_cannot_be_stored_are_made_again():
     for one in routes(Tree(cents=5, nodes=[{}]), Tree):
         assert one.cents == 500
         assert one.nodes[0]._tree is one
-    assert [(one.items, one.lock.locked()) for one in routes(Basket([]), Basket)] == [(["fee"], False)] * 4
+    for one in routes(Basket([]), Basket):
+        assert (one.items, one.count(), one.lock.locked()) == (["fee"], 1, False)
 
 
 def test_large_attributes_are_not_stored():

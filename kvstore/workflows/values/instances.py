@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 import inspect
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -87,7 +86,8 @@ def defaults(kind: Any, found: dict[str, Any]) -> dict[str, Any]:
     if not missing:
         return {}
     if hints.is_base_model(kind) or issubclass(kind, msgspec.Struct):
-        whole = fields_of(construct(kind, found))
+        with preserving(found):
+            whole = fields_of(construct(kind, found))
     else:
         whole = fields_of(_assemble(kind, found))
     if absent := [name for name in missing if name not in whole and hints.is_base_model(kind)]:
@@ -95,9 +95,18 @@ def defaults(kind: Any, found: dict[str, Any]) -> dict[str, Any]:
     return {name: whole[name] for name in missing if name in whole}
 
 
+@contextmanager
+def preserving(found: dict[str, Any]) -> Iterator[None]:
+    """Undo what hooks do to the containers among the fields. They stay the same objects, to which hooks may refer."""
+    saved = [(one, one.copy()) for one in found.values() if type(one) in (list, dict, set)]
+    yield
+    for container, contents in saved:
+        container.clear()
+        (container.extend if type(container) is list else container.update)(contents)
+
+
 def construct(kind: Any, found: dict[str, Any]) -> Any:
     """Run the hooks that follow `__init__`, which may itself convert its arguments. A model's validators do not run."""
-    found = {name: copy.copy(one) if type(one) in (list, dict, set) else one for name, one in found.items()}
     if hints.is_base_model(kind):
         return kind.model_construct(**found)
     if issubclass(kind, msgspec.Struct):

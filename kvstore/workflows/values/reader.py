@@ -146,9 +146,11 @@ class Reader:
         gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade, *note.unset}
         self.validated |= bool(gained or unreadable)
         if gained or unreadable or set(note.remade) - found.keys():
-            record = instances.remake(kind, found)
+            with instances.preserving(found):
+                record = instances.remake(kind, found)
         elif issubclass(kind, msgspec.Struct) or (not note.whole and hints.is_base_model(kind)):
-            record = instances.construct(kind, found)
+            with instances.preserving(found):
+                record = instances.construct(kind, found)
         else:
             record = instances.blank(kind)
         if hints.is_base_model(kind):
