@@ -34,6 +34,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     loose: tuple[str, ...] = ()  # fields whose values differ from their hints
     attributes: bytes = b""  # a map of snapshots: what it holds beside its fields
     remade: tuple[str, ...] = ()  # fields and attributes that only its class can make
+    rerun: tuple[str, ...] = ()  # fields that its hooks have given a class that cannot be stored
     root: Note | None = None  # of the value inside a root model
 
 

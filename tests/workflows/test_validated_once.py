@@ -455,5 +455,41 @@ def test_a_class_that_would_crash_the_decoder_is_refused():
 
     with pytest.raises(PayloadError, match="derives from a container"):
         signature(Row).check_definition(parameters=True)
-    with pytest.raises(PayloadError):
-        payload.decode(payload.encode({"a": 3}), Row)
+    assert payload.decode(payload.encode({"a": 3}), Row)["a"] == 3
+
+
+@dataclass
+class Item:
+    name: str
+
+
+@dataclass
+class Cart:
+    items: list[Item]
+    counts: dict[str, int]
+    groups: dict[str, list[int]]
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+        self.counts, self.groups = collections.Counter(self.counts), collections.defaultdict(list, self.groups)
+        for position, item in enumerate(self.items):
+            item.position, item.lock, item.cart = position, threading.Lock(), self
+
+
+@dataclass
+class Problem(Exception):
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+def test_what_hooks_make_of_fields_and_nested_instances_is_kept():
+    data = {"items": [{"name": "tea"}], "counts": {"a": 1}, "groups": {}, "cents": 5}
+    received = payload.PLAIN.receive(payload.encode(data), Cart, "the cart")
+    assert received.validated
+    for one in (received.value, *routes(Cart([Item("tea")], {"a": 1}, {}, 5), Cart)):
+        assert (one.cents, one.counts["b"], one.groups["b"]) == (500, 0, [])
+        assert (one.items[0].position, one.items[0].lock.locked(), one.items[0].cart is one) == (0, False, True)
+    assert [one.cents for one in routes(Problem(5), Problem)] == [500] * 4

@@ -211,6 +211,21 @@ def is_plain(value: Any) -> bool:
     return all(map(is_plain, value)) if type(value) is list else type(value) in SCALARS
 
 
+def is_named(value: Any, hint: Any) -> bool:
+    """Whether all classes in the value are standard, or mentioned by the hint."""
+    kind = type(value)
+    if kind in (list, tuple, set, frozenset, dict):
+        return all(is_named(one, hint) for one in (value.items() if kind is dict else value))
+    return (
+        kind in SCALARS or kind in STANDARD.values() or any(base.__name__ in shape(hint).named for base in _bases(kind))
+    )
+
+
+def _bases(kind: type) -> tuple[type, ...]:
+    """Those that can stand for the class in a hint. A `dict` hint would not bring back a `Counter`."""
+    return tuple(base for base in kind.__mro__[:-1] if base is kind or base.__module__ != "builtins")
+
+
 def fits(value: Any, hint: Any) -> bool:
     """Whether the value has the classes that the hint names, so that reading it by the hint does not change it."""
     if type(value) is hint and hint not in (list, tuple, set, frozenset, dict):

@@ -59,7 +59,7 @@ def former_names(kind: Any, name: str) -> list[str]:
 
 def blank(kind: Any) -> Any:
     """An instance that no code of its class has seen."""
-    record = object.__new__(kind)
+    record = snapshots.native_base(kind).__new__(kind)
     if hints.is_base_model(kind):
         object.__setattr__(record, "__pydantic_fields_set__", set())
         if kind.__private_attributes__ or not hints.is_root_model(kind):
@@ -128,7 +128,7 @@ def remake(kind: Any, found: dict[str, Any]) -> Any:
 
 
 def _assemble(kind: Any, found: dict[str, Any]) -> Any:
-    record = object.__new__(kind)
+    record = snapshots.native_base(kind).__new__(kind)
     for field in getattr(kind, "__attrs_attrs__", None) or dataclasses.fields(kind):
         if field.name in found:
             value = found[field.name]

@@ -43,11 +43,11 @@ class Reader:
         self.validated = False  # hooks, validators or default factories may have run
         self._converter = converter
         self._whole = whole
-        self._models = 0  # that enclose the current value. pydantic reads the classes that nothing else knows
+        self._enclosing: list[Any] = []  # the classes that are being rebuilt
 
     def read(self, node: Any, hint: Any) -> Any:
         shape = hints.shape(hint)
-        if shape.native and not (self._whole and shape.records and (shape.active or self._models)):
+        if shape.native and not (self._whole and shape.records and (shape.active or self._enclosing)):
             self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
         if (bare := hints.bare(hint)) is not hint:
@@ -57,13 +57,14 @@ class Reader:
             return self._choose(node, get_args(hint))
         if hints.has_fields(kind):
             return self._record(node, hint)
-        if shape.problem and not self._models:
+        in_model = any(map(hints.is_model, self._enclosing))  # pydantic reads the classes that nothing else knows
+        if shape.problem and not in_model:
             raise TypeError(shape.problem)
         if kind not in shape.foreign and not shape.problem:
             return self._collection(value, kind, get_args(hint))
         if self._converter is not None and self._converter.handles(kind):
             return self._converter.decode(kind, _strip(node))
-        if self._models:
+        if in_model:
             return instances.validate(self._as_stored(value, tuple.__class_getitem__(get_args(hint))), hint)
         raise TypeError(f"{kind.__name__} needs a converter")
 
@@ -129,11 +130,11 @@ class Reader:
         if hints.is_root_model(kind):
             value = {"root": Noted(value, note.root) if note.root and note.root.classes else value}
         unread: list[str] = []
-        self._models += hints.is_model(kind)
+        self._enclosing.append(kind)
         try:
             found = self._fields(value, hint, note, unread if hints.is_model(kind) and note.whole else None)
         finally:
-            self._models -= hints.is_model(kind)
+            self._enclosing.pop()
         if unread:  # only the model itself can read these fields, or tell what is wrong with them
             made = instances.validate(_strip(node), hint)
             found |= {name: getattr(made, name) for name in unread}
@@ -145,9 +146,10 @@ class Reader:
         given, found = found.keys() - note.unset, found | added
         gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade, *note.unset}
         self.validated |= bool(gained or unreadable)
-        if gained or unreadable or set(note.remade) - found.keys():
+        if gained or unreadable or note.rerun or set(note.remade) - found.keys():
             with instances.preserving(found):
                 record = instances.remake(kind, found)
+            found |= {name: getattr(record, name) for name in (*note.rerun, *unreadable) if name in found}
         elif issubclass(kind, msgspec.Struct) or (not note.whole and hints.is_base_model(kind)):
             with instances.preserving(found):
                 record = instances.construct(kind, found)

@@ -144,14 +144,14 @@ def _holds_data(kind: type, packages: frozenset[str]) -> bool:
         return False
     if issubclass(kind, msgspec.Struct):
         return not has("__post_init__")  # only its constructor can create it
-    if _base(kind) not in _BASES:
+    if native_base(kind) not in _BASES:
         return False
     if declares_fields(kind):
         return True
     return package_of(kind) in packages | _LIBRARIES and not has("__getattr__", "__getattribute__", "__call__")
 
 
-def _base(kind: type) -> Any:
+def native_base(kind: type) -> Any:
     return next(one for one in kind.__mro__ if not one.__flags__ & _HEAP_TYPE)
 
 
@@ -235,7 +235,7 @@ class Writer:
         return [*self._unstored(what), names]
 
     def _object(self, value: Any, what: str) -> Any:
-        kind, base, fields = type(value), _base(type(value)), fields_of(value)
+        kind, base, fields = type(value), native_base(type(value)), fields_of(value)
         private = package_of(kind) in _LIBRARIES and kind.__name__ in _REQUESTS
         self._spend(sum(map(len, fields)))
         contents: Any = None
@@ -305,7 +305,7 @@ class Reader:
             raise TypeError(kind)
         if issubclass(kind, msgspec.Struct):
             return kind(**{name: self.read(fields[name]) for name in kind.__struct_fields__})
-        base = _base(kind)
+        base = native_base(kind)
         value = base.__new__(kind, contents) if base in (tuple, str) else base.__new__(kind)
         if base in (list, dict):
             base.__init__(value, contents)

@@ -33,11 +33,13 @@ class _Attributes(snapshots.Writer):
         super().__init__(instances.ATTRIBUTE_PACKAGES, ATTRIBUTE_BYTES_MAX, 0)
         self.records: set[int] = set()  # that the payload has so far
         self.referred: set[int] = set()  # those of them that an attribute refers to
+        self._fields: dict[str, Any] = {}  # of the instance that is being written
 
-    def write(self, record: Any, remade: list[str]) -> bytes:
+    def write(self, record: Any, values: dict[str, Any], unstored: list[str]) -> bytes:
         kept: dict[str, Any] = {}
-        for name, value in instances.attributes_of(record).items():
-            same = (field for field, one in instances.fields_of(record).items() if one is value)
+        self._fields = instances.fields_of(record)
+        for name, value in values.items():
+            same = (field for field, one in self._fields.items() if one is value and field != name)
             if type(value) in (list, dict, set) and (field := next(same, None)):
                 kept[name] = {instances.SAME_AS: field}
                 continue
@@ -46,11 +48,11 @@ class _Attributes(snapshots.Writer):
                 kept[name] = data
             else:
                 self.budget = budget
-                remade.append(name)
+                unstored.append(name)
         return msgspec.msgpack.encode(kept) if kept else b""
 
     def _compound(self, value: Any, what: str) -> Any:
-        if id(value) in self.records:  # a copy would not be the same object
+        if id(value) in self.records and what not in self._fields:  # a copy would not be the same object
             self.referred.add(id(value))
             raise ValueError
         return super()._compound(value, what)
@@ -67,6 +69,7 @@ class Writer:
         self._count = 0
         self._in_model = False
         self._attributes = _Attributes()
+        self._orphans = 0  # instances without hooks whose attributes were not stored. An enclosing one has set those
 
     def write(self, value: object) -> bytes:
         body = msgspec.msgpack.encode(self._visit(value))
@@ -122,6 +125,7 @@ class Writer:
         outer, self._in_model = self._in_model, self._in_model or hints.is_model(kind)
         converted, remade = self._notes.pop(place, None), list[str]()
         self._attributes.records.add(id(record))
+        orphans = self._orphans
         if hints.is_root_model(kind):
             self._count = place
             stored = self._field(record, "root", record.root, remade)
@@ -136,6 +140,9 @@ class Writer:
         else:
             self._count = place
             stored = self._visit(_layout(record))
+        if id(record) in self._attributes.referred or (self._orphans > orphans and hints.has_hooks(kind)):
+            remade.append("")  # its hooks have added to its parts, and must do so again
+            self._orphans = orphans
         root = self._notes.get(place)
         note = converted or self._describe(record, remade)
         self._notes[place] = replace(note, root=root, offset=root.offset, zone=root.zone) if root else note
@@ -144,20 +151,33 @@ class Writer:
 
     def _describe(self, record: Any, remade: list[str]) -> Note:
         kind: Any = type(record)
-        if not (self._in_model or hints.has_hooks(kind)):
+        held, unstored, hooks = instances.attributes_of(record), list[str](), hints.has_hooks(kind)
+        if not (self._in_model or hooks or held):
             return Note(_names(kind), whole=hints.is_active(kind))
         given = getattr(record, "model_fields_set", hints.field_names(kind))
         unset = tuple(name for name in hints.field_names(kind) if name not in given)
         private = getattr(kind, "__private_attributes__", {})
         unset += tuple(name for name in private if name not in record.__pydantic_private__)
-        loose: list[str] = []
+        loose: dict[str, Any] = {}
+        unnamed: dict[str, Any] = {}  # these are stored like attributes too
         with suppress(NameError):  # the reader reports a hint that cannot be resolved
             declared = hints.fields(kind)
-            loose += (name for name, one in instances.fields_of(record).items() if not hints.fits(one, declared[name]))
-        attributes = self._attributes.write(record, remade)
-        if id(record) in self._attributes.referred:  # its hooks have linked its parts to it, and must do so again
-            remade.append("")
-        return Note(_names(kind), unset, whole=True, loose=tuple(loose), attributes=attributes, remade=tuple(remade))
+            checked = instances.fields_of(record) if self._in_model or hooks else {}
+            loose = {name: one for name, one in checked.items() if not hints.fits(one, declared[name])}
+            unnamed = {name: one for name, one in loose.items() if not hints.is_named(one, declared[name])}
+        attributes = self._attributes.write(record, held | unnamed, unstored)
+        rerun = tuple(name for name in unstored if name in unnamed and name not in remade)
+        remade += (name for name in unstored if name in held)
+        self._orphans += bool(unstored) and not hooks
+        return Note(
+            _names(kind),
+            unset,
+            whole=True,
+            loose=tuple(loose),
+            attributes=attributes,
+            remade=tuple(remade),
+            rerun=rerun,
+        )
 
     def _field(self, model: Any, name: str, value: Any, remade: list[str]) -> Any:
         place, noted, in_model = self._count, len(self._notes), self._in_model
