@@ -196,10 +196,9 @@ class _Slots:
             error = TimeoutError(f"the handler took longer than {self._timeout:g} s")
         else:
             error = None if handling.cancelled() else handling.result()
+        abandoned = message.handling.abandoned or handling.cancelled()
         try:
-            return await self._settle(
-                message, error, abandoned=message.handling.abandoned or handling.cancelled()
-            ), overran
+            return await self._settle(message, error, abandoned=abandoned), overran
         except ClaimLost:
             self._warn(message, "lost its claim")
             return "lost", overran

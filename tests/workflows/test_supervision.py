@@ -171,6 +171,39 @@ async def test_the_keeper_does_not_keep_a_stopped_or_dead_worker(cluster, number
     await until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE)
 
 
+ORPHANED = """
+import math, sys, types
+from kvstore.client import Client
+from kvstore.workflows.supervision.keeper import Keeper
+
+lease = types.SimpleNamespace(id=1, ttl=3, count_renewals=lambda age: None)
+(keeper := Keeper(Client(sys.argv[1], timeout=math.inf), lease)).start()
+sys.stdin.read()
+"""
+
+
+async def test_the_keeper_follows_a_dead_worker_while_the_store_is_silent():
+    connections = []
+    async with await asyncio.start_server(lambda _, writer: connections.append(writer), "127.0.0.1") as silent:
+        address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", ORPHANED, address, stdin=asyncio.subprocess.PIPE
+        )
+        try:
+            await until(lambda: connections)
+            (child,) = keepers(psutil.Process(process.pid))
+        finally:
+            process.kill()
+            await process.communicate()
+        try:
+            await until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE)
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                child.kill()
+            for writer in connections:
+                writer.close()
+
+
 async def test_a_worker_without_an_interpreter_for_the_keeper_says_so(cluster, caplog, monkeypatch):
     @step
     def plain():

@@ -29,7 +29,8 @@ from typing import NamedTuple
 from kvstore.client import Client, KVError, Lease, LeaseNotFound
 
 LOOKS_PER_TTL = 6
-LOOK_SECONDS_MAX = 1.0  # so that it soon follows a dead worker
+LOOK_SECONDS_MAX = 1.0
+FOLLOW_SECONDS = 0.25
 COMPUTING_SHARE = 0.05  # of one processor
 SILENT_TTLS = 6  # how long one call may keep the GIL
 SILENT_SECONDS_MIN = 60.0
@@ -147,7 +148,7 @@ async def _keep(orders: _Orders) -> None:
     silence_max = max(SILENT_TTLS * orders.ttl, SILENT_SECONDS_MIN)
     done = _work_done(orders, times[_BEAT])
     async with orders.kv as kv:
-        while os.getppid() == orders.worker:
+        while True:
             await asyncio.sleep(pause)
             before, done, now = done, _work_done(orders, times[_BEAT]), _clock()
             computing = done - before > COMPUTING_SHARE * pause and now - times[_BEAT] < silence_max
@@ -162,12 +163,21 @@ async def _keep(orders: _Orders) -> None:
 
 
 async def _keep_connecting(orders: _Orders) -> None:
-    while os.getppid() == orders.worker:
+    while True:
         with suppress(KVError):  # the store is unavailable
             return await _keep(orders)
         await asyncio.sleep(LOOK_SECONDS_MAX)
 
 
+async def _follow_worker(orders: _Orders) -> None:
+    """Exits with the worker, even in the middle of a request that has no timeout."""
+    keeping = asyncio.create_task(_keep_connecting(orders))
+    while os.getppid() == orders.worker:
+        if (await asyncio.wait([keeping], timeout=FOLLOW_SECONDS))[0]:
+            return keeping.result()
+    os._exit(0)
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager signals every process, and the worker then drains
-    asyncio.run(_keep_connecting(_Orders(*pickle.load(sys.stdin.buffer))))
+    asyncio.run(_follow_worker(_Orders(*pickle.load(sys.stdin.buffer))))
