@@ -98,7 +98,7 @@ async def test_a_hundred_steps_that_compute_keep_the_lease_and_their_tracers(tmp
 
 
 HELD = """
-import asyncio, os, signal, sys, time
+import asyncio, ctypes, os, signal, sys, time
 from kvstore.client import Client
 from kvstore.workflows import Worker, step, workflow
 
@@ -109,6 +109,8 @@ def plain(kind):
         began = time.thread_time()
         sum(range(1_000_000))
         sum(range(int(1_000_000 * 9 / (time.thread_time() - began))))
+    if kind == "sleeps with the GIL":
+        ctypes.PyDLL(None).sleep(9)
     while kind == "computes":
         pass
 
@@ -150,7 +152,7 @@ async def held_worker(cluster, kind):
         await process.communicate()
 
 
-@pytest.mark.parametrize("kind", ["keeps the GIL", "debugger", "blocks in debug mode"])
+@pytest.mark.parametrize("kind", ["keeps the GIL", "sleeps with the GIL", "debugger", "blocks in debug mode"])
 async def test_the_lease_outlasts_code_that_holds_the_loop_up(cluster, kind):
     async with held_worker(cluster, kind) as (process, _):
         if kind == "debugger":
@@ -169,6 +171,13 @@ async def test_the_keeper_does_not_keep_a_stopped_or_dead_worker(cluster, number
         process.send_signal(number)
         await until(expired)
     await until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE)
+
+
+async def test_a_keeper_that_was_killed_is_replaced(cluster):
+    async with held_worker(cluster, "computes") as (process, _):
+        (killed,) = keepers(worker := psutil.Process(process.pid))
+        killed.kill()
+        await until(lambda: not killed.is_running() and keepers(worker))
 
 
 ORPHANED = """

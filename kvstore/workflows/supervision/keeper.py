@@ -2,8 +2,8 @@
 
 The child runs this file as a script. It gets the client's settings through a pipe, and the two share three times.
 
-Invariant: the child renews only while other threads of the worker compute, or a debugger holds it. A worker that is
-           dead, stopped or blocked loses its lease as it would without the child.
+Invariant: the child renews only while other threads of the worker compete for the GIL or keep it, or a debugger holds
+           the worker. One that is dead, stopped or blocked loses its lease as it would without the child.
 Invariant: the worker counts a renewal from before the child sent it, so it still considers the lease lost before the
            store can expire it.
 """
@@ -31,7 +31,9 @@ from kvstore.client import Client, KVError, Lease, LeaseNotFound
 LOOKS_PER_TTL = 6
 LOOK_SECONDS_MAX = 1.0
 FOLLOW_SECONDS = 0.25
+RESTART_SECONDS_MAX = 300
 COMPUTING_SHARE = 0.05  # of one processor
+BEAT_SECONDS_MAX = 0.5  # between two reports, unless a call keeps the GIL
 SILENT_TTLS = 6  # how long one call may keep the GIL
 SILENT_SECONDS_MIN = 60.0
 _BEAT, _DEBUGGED, _RENEWED = range(3)
@@ -65,7 +67,8 @@ class Keeper:
     def __init__(self, kv: Client, lease: Lease, *, always: bool = False) -> None:
         self._orders = _Orders(kv, lease.id, lease.ttl, os.getpid(), threading.get_native_id(), -1, always)
         self._lock = threading.Lock()
-        self._wanted = True
+        self._start_at = 0.0  # the earliest time for the next child
+        self._failures = 0
         self._child: subprocess.Popen[bytes] | None = None
         self._times: memoryview[float] | list[float] = [_clock(), -math.inf, -math.inf]
         lease.count_renewals(self._age)
@@ -73,8 +76,8 @@ class Keeper:
     def start(self) -> None:
         """A worker that never competes for the GIL needs no child, so this waits for the first sign that it may."""
         with self._lock:
-            if self._wanted:
-                self._wanted = False
+            if self._start_at <= _clock():
+                self._start_at = math.inf
                 try:
                     self._spawn()
                 except (OSError, TypeError, AttributeError, pickle.PicklingError) as error:
@@ -89,11 +92,15 @@ class Keeper:
             if self._child is not None and (code := self._child.poll()) is not None:
                 self._child = None
                 if code:
-                    _warn(f"its helper process exited with {code}")
+                    _warn(f"its helper process exited with {code}, and is started again")
+                    self._start_at = now + min(2**self._failures - 1, RESTART_SECONDS_MAX)
+                    self._failures += 1
+        if self._failures:
+            self.start()
 
     def close(self) -> None:
         with self._lock:
-            child, self._child, self._wanted = self._child, None, False
+            child, self._child, self._start_at = self._child, None, math.inf
         if child is not None:
             child.kill()
             child.wait()
@@ -129,30 +136,38 @@ def _warn(reason: object) -> None:
 
 
 # -- in the child
-def _processor_seconds(path: str) -> float:
+class _Usage(NamedTuple):
+    threads: float  # processor time, of all but the loop's
+    loop: float = 0
+    asleep: bool = False  # as opposed to stopped, dead or computing
+
+
+def _stat(path: str) -> tuple[float, bool]:
     fields = Path(path).read_bytes().rpartition(b")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"), fields[0] == b"S"
 
 
-def _work_done(orders: _Orders, beat: float) -> float:
-    """It grows while threads other than the loop's compute. Without /proc, the worker's reports stand in for that."""
+def _usage(orders: _Orders, beat: float) -> _Usage:
+    """Without /proc, the worker's reports stand in for the work of its threads."""
     try:
-        total = _processor_seconds(f"/proc/{orders.worker}/stat")
-        return total - _processor_seconds(f"/proc/{orders.worker}/task/{orders.loop_thread}/stat")
+        loop, asleep = _stat(f"/proc/{orders.worker}/task/{orders.loop_thread}/stat")
+        return _Usage(_stat(f"/proc/{orders.worker}/stat")[0] - loop, loop, asleep)
     except OSError:
-        return beat
+        return _Usage(beat)
 
 
 async def _keep(orders: _Orders) -> None:
     times, pause = _times(orders.shared), min(orders.ttl / LOOKS_PER_TTL, LOOK_SECONDS_MAX)
-    silence_max = max(SILENT_TTLS * orders.ttl, SILENT_SECONDS_MIN)
-    done = _work_done(orders, times[_BEAT])
+    silence_max, busy = max(SILENT_TTLS * orders.ttl, SILENT_SECONDS_MIN), COMPUTING_SHARE * pause
+    usage = _usage(orders, times[_BEAT])
     async with orders.kv as kv:
         while True:
             await asyncio.sleep(pause)
-            before, done, now = done, _work_done(orders, times[_BEAT]), _clock()
-            computing = done - before > COMPUTING_SHARE * pause and now - times[_BEAT] < silence_max
-            if orders.always or computing or now - times[_DEBUGGED] < orders.ttl:
+            before, usage, now = usage, _usage(orders, times[_BEAT]), _clock()
+            silence = now - times[_BEAT]
+            gil_kept = silence > BEAT_SECONDS_MAX and usage.asleep and usage.loop - before.loop < busy
+            held_up = (gil_kept or usage.threads - before.threads > busy) and silence < silence_max
+            if orders.always or held_up or now - times[_DEBUGGED] < orders.ttl:
                 try:
                     await kv.renew_lease(orders.lease, timeout=orders.ttl / 3)
                     times[_RENEWED] = now
