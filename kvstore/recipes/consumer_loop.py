@@ -11,7 +11,6 @@ import asyncio
 import contextvars
 import inspect
 import logging
-import math
 import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -22,20 +21,18 @@ from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, KVError
+from kvstore.client import Client
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import recycled_connections
 from kvstore.recipes.partition import ClaimLost, Message
+from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn, stop
 
 CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
 CLEANUP_SECONDS = 5.0  # after the shutdown timeout, for cancelled handlers to end and their messages to return
-RETRY_SECONDS_MIN = 0.1
-RETRY_SECONDS_MAX = 3.0
-REPORT_SECONDS = 30.0
 
 T = TypeVar("T")
 Handler = Callable[[Message], object]
@@ -110,7 +107,7 @@ class _Slots:
         self._left_behind: dict[int, asyncio.Task[BaseException | None]] = {}  # by slot: the thread's last handler
         self._closing = False
         self._expired = self._loop.create_future()  # done when the shutdown timeout has passed
-        self._reported: dict[str, float] = {}
+        self._retrier = Retrier(kv, log, metrics.errors.inc, final=(ClaimLost,))
         self._tasks = [spawn(self._serve(slot)) for slot in range(count)]
         metrics.slots.inc(count)
 
@@ -256,21 +253,7 @@ class _Slots:
         message.handling.overdue = True
 
     async def _persist(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
-        """Even a refusal is retried: an operator can restore a grant or raise a quota."""
-        delay = RETRY_SECONDS_MIN
-        while True:
-            try:
-                return await work()
-            except ClaimLost:
-                raise
-            except Exception as error:
-                self._metrics.errors.inc()
-                if self._loop.time() - self._reported.get(action, -math.inf) >= REPORT_SECONDS:
-                    self._reported[action] = self._loop.time()
-                    trace = None if isinstance(error, KVError) else error
-                    log.warning("queue %r: cannot %s a message: %s", self._source.name, action, error, exc_info=trace)
-            await asyncio.sleep(delay * self._kv.random.randrange(50, 100) / 100)
-            delay = min(2 * delay, RETRY_SECONDS_MAX)
+        return await self._retrier.until_done(f"{action} a message of queue {self._source.name!r}", work)
 
     def _warn(self, message: Message, event: str, error: BaseException | None = None) -> None:
         name = self._source.name

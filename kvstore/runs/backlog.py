@@ -8,9 +8,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from kvstore.runs import census, queries
-from kvstore.runs.census import KeyStore
 from kvstore.runs.keys import PARTITIONS, ROOT, prefix_end
-from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run, try_decode
 from kvstore.runs.store import Store
 
@@ -28,7 +26,7 @@ class Backlog(NamedTuple):
     all_queues: bool  # False if an index has more than QUEUES_MAX
 
 
-async def survey(store: KeyStore, *, seconds: float = math.inf) -> Backlog:
+async def survey(store: Store, *, seconds: float = math.inf) -> Backlog:
     """Until paused runs have an index, the search for them goes back from the newest run for about `seconds`."""
     indexes = [b"%s%02d/%s/" % (ROOT, partition, name) for partition in range(PARTITIONS) for name in _INDEXES]
     deadline = asyncio.get_running_loop().time() + seconds
@@ -45,12 +43,12 @@ async def survey(store: KeyStore, *, seconds: float = math.inf) -> Backlog:
 
 
 async def _search(store: Store, deadline: float) -> tuple[Counter[str], bool]:
-    paused, cursor = Counter[str](), None
-    while True:
-        page = await queries.list_runs(store, status="paused", limit=LIST_RUNS_MAX, cursor=cursor)
+    paused = Counter[str]()
+    async for page in queries.pages(store, status="paused"):
         paused.update(run.name for run in page.runs)
-        if (cursor := page.cursor) is None or asyncio.get_running_loop().time() >= deadline:
-            return paused, cursor is None
+        if page.cursor is not None and asyncio.get_running_loop().time() >= deadline:
+            return paused, False
+    return paused, True
 
 
 async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run], bool]:

@@ -10,26 +10,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
+from typing import NamedTuple
 
-from kvstore.operations import Compare, Delete, Item, Page, Put
+from kvstore.operations import Item, Put
 from kvstore.runs import keys, queries
 from kvstore.runs.gates import Gate, may_wait_for_step
-from kvstore.runs.keys import PARTITIONS, PAUSED_INDEXED, ROOT, STEPS, RunKeys, prefix_end
-from kvstore.runs.limits import LIST_RUNS_MAX
-from kvstore.runs.records import Run, try_decode
-from kvstore.runs.store import Store
-from kvstore.runs.transitions import Stored
+from kvstore.runs.keys import PARTITIONS, PAUSED_INDEXED, ROOT, STEPS, RunKeys
+from kvstore.runs.records import Run
+from kvstore.runs.store import Store, delete_unchanged, find_readable, scan
 
 CHECKS_MAX = 64  # per partition
-PAGE_KEYS = 1_000
-
-
-class KeyStore(Store, Protocol):
-    async def scan_page(
-        self, *, start: bytes, end: bytes, limit: int, reverse: bool, keys_only: bool = False
-    ) -> Page: ...
 
 
 class Census(NamedTuple):
@@ -38,78 +29,48 @@ class Census(NamedTuple):
     at_steps: Counter[str]  # by step
 
 
-async def take(store: KeyStore, *, repair: bool = False) -> Census:
+async def take(store: Store, *, repair: bool = False) -> Census:
     """It is no snapshot. `repair` deletes the keys that are left behind, and needs a write grant."""
     paused, at_gates, at_steps = Counter[str](), Counter[str](), Counter[str]()
 
-    async def count(partition: int) -> None:
-        checks = 0
-        async for page in _pages(store, keys.paused_prefix(partition)):
-            first, checks = page[: max(CHECKS_MAX - checks, 0)], checks + len(page)
-            valid = await asyncio.gather(*(_is_paused(store, item, repair=repair) for item in first))
-            counted = [item for item, one in zip(first, valid, strict=True) if one] + page[len(first) :]
-            paused.update(filter(None, (keys.unescape(item.key.split(b"/")[3]) for item in counted)))
+    async def check(item: Item, name: str, counts: Counter[str], belongs: Callable[[Run, str], bool]) -> None:
+        stored = await find_readable(store, keys.last_id(item.key))
+        if stored is None or not belongs(stored.run, name):
+            counts[name] -= 1
+            if repair:  # a run that pauses or joins the line again rewrites the key
+                await delete_unchanged(store, item)
+
+    async def count(prefix: bytes, counts: Counter[str], belongs: Callable[[Run, str], bool], checks: int) -> None:
+        first: list[tuple[Item, str]] = []
+        async for item in scan(store, prefix, keys_only=True):
+            if name := keys.counted_name(item.key):
+                counts[name] += 1
+                if len(first) < checks:
+                    first.append((item, name))
+        await asyncio.gather(*(check(item, name, counts, belongs) for item, name in first))
+
+    async def count_partition(partition: int) -> None:
+        await count(keys.paused_prefix(partition), paused, _is_paused, CHECKS_MAX)
         gate = None
-        async for page in _pages(store, b"%s%02d/limit/" % (ROOT, partition)):
-            for item in page:
-                gate = gate if gate and item.key.startswith(gate.prefix) else Gate.of_key(item.key)
-                if gate and item.key.startswith(gate.waiters):
-                    at_gates[gate.name] += 1
+        async for item in scan(store, b"%s%02d/limit/" % (ROOT, partition), keys_only=True):
+            gate = gate if gate and item.key.startswith(gate.prefix) else Gate.of_key(item.key)
+            if gate and item.key.startswith(gate.waiters):
+                at_gates[gate.name] += 1
 
     indexed = await store.get_record(PAUSED_INDEXED)
-    await asyncio.gather(*map(count, range(PARTITIONS)))
-    checks = PARTITIONS * CHECKS_MAX
-    async for page in _pages(store, STEPS):
-        places = [(item, step) for item in page if (step := keys.step_in_line(item.key))]
-        valid = await asyncio.gather(*(_is_in_line(store, *one, repair=repair) for one in places[:checks]))
-        checks -= len(valid)
-        at_steps.update(step for at, (_, step) in enumerate(places) if at >= len(valid) or valid[at])
-    return Census(paused if indexed else None, at_gates, at_steps)
+    await asyncio.gather(*map(count_partition, range(PARTITIONS)))
+    await count(STEPS, at_steps, may_wait_for_step, PARTITIONS * CHECKS_MAX)
+    return Census(+paused if indexed else None, at_gates, +at_steps)
 
 
 async def complete_index(store: Store) -> None:
     """Call this while no worker before 0.5.0 is registered."""
-    if await store.get_record(PAUSED_INDEXED):
-        return
-    cursor = None
-    while True:
-        page = await queries.list_runs(store, status="paused", limit=LIST_RUNS_MAX, cursor=cursor)
+    async for page in queries.pages(store, status="paused"):
         for info in page.runs:
-            found = await store.get_record(RunKeys(info.id).record)
-            if found and (run := try_decode(Run, found.value)) and run.status == "paused":
-                key = RunKeys(run.id).paused(run.name)
-                await store.txn([Stored(run, found.value).unchanged()], [Put(0, key, b"")], [])
-        if (cursor := page.cursor) is None:
-            break
+            if (stored := await find_readable(store, info.id)) and _is_paused(stored.run, info.name):
+                await store.txn([stored.unchanged()], [Put(0, RunKeys(info.id).paused(info.name), b"")], [])
     await store.txn([], [Put(0, PAUSED_INDEXED, b"")], [])
 
 
-async def _pages(store: KeyStore, prefix: bytes) -> AsyncIterator[list[Item]]:
-    cursor: bytes | None = prefix
-    while cursor is not None:
-        page = await store.scan_page(
-            start=cursor, end=prefix_end(prefix), limit=PAGE_KEYS, reverse=False, keys_only=True
-        )
-        cursor = page.cursor
-        yield list(page.items)
-
-
-async def _is_paused(store: Store, item: Item, *, repair: bool) -> bool:
-    run_id = keys.unescape(item.key.rpartition(b"/")[2])
-    found = await store.get_record(RunKeys(run_id).record) if run_id else None
-    run = try_decode(Run, found.value) if found else None
-    if run is not None and run.status == "paused" and RunKeys(run.id).paused(run.name) == item.key:
-        return True
-    if repair and run_id:
-        unchanged = Compare(RunKeys(run_id).record, "mod_revision", "==", found.mod_revision if found else 0)
-        await store.txn([unchanged], [Delete(0, item.key)], [])
-    return False
-
-
-async def _is_in_line(store: Store, place: Item, step: str, *, repair: bool) -> bool:
-    run_id = keys.unescape(place.key.rpartition(b"/")[2])
-    found = await store.get_record(RunKeys(run_id).record) if run_id else None
-    waits = may_wait_for_step(try_decode(Run, found.value) if found else None, step)
-    if repair and not waits:
-        await store.txn([Compare(place.key, "mod_revision", "==", place.mod_revision)], [Delete(0, place.key)], [])
-    return waits
+def _is_paused(run: Run, name: str) -> bool:
+    return (run.status, run.name) == ("paused", name)

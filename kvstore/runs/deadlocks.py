@@ -1,20 +1,23 @@
 """Finds a wait for a slot that cannot end, because the slot's holders wait for runs that need a slot themselves.
 
-Invariant: a run counts as stuck only if it has no timer, and waits for nothing but runs that are stuck.
+Invariant: a run counts as stuck only if it waits for nothing but runs that are stuck, and has no timer that is due
+           soon. A distant one, such as a timeout of a day, would only end the deadlock by failing the runs.
 Invariant: the reads are not one snapshot. The caller acts on condition that none of the records has changed.
 """
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
-from kvstore.runs.gates import Gate, Policy, policy_key
+from kvstore.runs.gates import STEP_LABEL, Gate, Policy, policy_key
 from kvstore.runs.keys import RunKeys, prefix_end, unescape
 from kvstore.runs.records import Entry, Run, try_decode
-from kvstore.runs.store import Store, scan
+from kvstore.runs.store import Store, find_readable, scan
 from kvstore.runs.transitions import Stored
 
 RUNS_MAX = 100  # each is a condition of one transaction
+SOON_MS = 300_000
 
 
 class Deadlock(NamedTuple):
@@ -22,7 +25,7 @@ class Deadlock(NamedTuple):
     runs: list[Stored]  # all that take part, including the waiter
 
 
-async def find_deadlock(store: Store, gate: Gate) -> Deadlock | None:
+async def find_deadlock(store: Store, gate: Gate, now: int) -> Deadlock | None:
     """None if some run that the gate depends on can still proceed, or if there are too many to examine."""
     runs: dict[str, Stored] = {}
     pending, waiter = await _holders(store, gate), None
@@ -30,15 +33,14 @@ async def find_deadlock(store: Store, gate: Gate) -> Deadlock | None:
     while pending:
         if (run_id := pending.pop()) in runs:
             continue
-        found = await store.get_record(RunKeys(run_id).record) if len(runs) < RUNS_MAX else None
-        if found is None or (run := try_decode(Run, found.value)) is None:
+        if len(runs) == RUNS_MAX or (stored := await find_readable(store, run_id)) is None:
             return None
-        runs[run_id] = Stored(run, found.value)
+        runs[run_id], run = stored, stored.run
         if run.ticket is None or run.ticket.state != "waiting":
-            awaited = await _children(store, run)
+            awaited = await _children(store, run, now)
         else:
             other = Gate(run.name, run.ticket.gate)
-            waiter = waiter or (runs[run_id] if other.prefix == gate.prefix else None)
+            waiter = waiter or (stored if other.prefix == gate.prefix else None)
             if (place := (other.prefix, run.ticket.version)) not in holders:
                 holders[place] = await _holders(store, other, run.ticket.version)
             awaited = holders[place]
@@ -60,11 +62,11 @@ async def _holders(store: Store, gate: Gate, version: int | None = None) -> list
     return holders if page.cursor is None and all(holders) else []
 
 
-async def _children(store: Store, run: Run) -> list[str]:
-    """Empty unless the run waits only for children."""
-    if run.status != "waiting" or run.due_at is not None or not run.waiting_for.startswith("child"):
+async def _children(store: Store, run: Run, now: int) -> list[str]:
+    """Empty unless the run waits only for children and distant timers."""
+    if run.status != "waiting" or (run.due_at or math.inf) < now + SOON_MS or run.waiting_for.startswith(STEP_LABEL):
         return []
     entries = [try_decode(Entry, item.value) async for item in scan(store, RunKeys(run.id).journal)]
-    waits = [entry for entry in entries if entry is None or entry.status == "waiting"]
+    waits = [entry for entry in entries if entry is None or (entry.status == "waiting" and entry.kind != "sleep")]
     children = [entry.ref for entry in waits if entry and entry.kind == "child"]
     return children if len(children) == len(waits) else []

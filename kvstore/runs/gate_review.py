@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.operations import Compare, Delete, Item, Put, TxnOperation
+from kvstore.operations import Delete, Item, Put, TxnOperation
 from kvstore.runs.gates import USED, Gate, GateState, holder_priority
 from kvstore.runs.records import Limit, Run, encode, try_decode
-from kvstore.runs.transitions import Plan, Stored, move, with_status
+from kvstore.runs.transitions import Plan, Stored, move, unchanged, with_status
 
 WAITERS_MAX = 32  # like the next one, per review
 USED_STARTS_MAX = 200
@@ -79,7 +79,7 @@ class Review:
     def plan(self, reminders: Sequence[bytes]) -> Plan:
         """`reminders` were written before the gate was read."""
         gate, state = self._gate, self._contents.state
-        plan = Plan([Compare(gate.state, "mod_revision", "==", state.mod_revision if state else 0)], [])
+        plan = Plan([unchanged(gate.state, state)], [])
         unfinished = self._admit(plan) or len(self._used) == USED_STARTS_MAX
         new = GateState(self._starts, self._period, self._now if unfinished else self._timer)
         writes: dict[bytes, bytes | None] = dict.fromkeys([*reminders, *self._used])
@@ -155,7 +155,7 @@ class Review:
             due_at = min(run.ticket.arrived_at, self._now)
         new = with_status(run, "pending", self._now, due_at=due_at, ticket=ticket)
         if run.ticket.fresh:  # the workflow's timeout does not count the wait
-            new = replace(new, timeout_from=self._now)
+            new = replace(new, timeout_from=max(self._now, run.ticket.arrived_at))
         elif run.retried_at is not None:
             new = replace(new, retried_at=self._now)
         return move(run, new)

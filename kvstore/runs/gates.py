@@ -28,6 +28,7 @@ from kvstore.runs.records import Limit, Record, Run, Time, encode
 
 POLICIES = keys.ROOT + b"limits/"
 USED = b"used"
+STEP_LABEL = "limit of step"  # such waits come first in `Run.waiting_for`
 
 _KEY = re.compile(rb"workflows/\d\d/limit/([^/]+)/([0-9a-f]{32})/.+")
 _REMINDER = re.compile(r"([0-9a-f]{32})\.\w+\.(.+)", re.DOTALL)
@@ -110,13 +111,12 @@ def needs_gate(run: Run) -> bool:
 
 
 def step_label(step: str) -> str:
-    """In `Run.waiting_for`."""
-    return f"limit of step {step!r}"
+    return f"{STEP_LABEL} {step!r}"
 
 
-def may_wait_for_step(run: Run | None, step: str) -> bool:
-    """A run does not leave a step's line when it is cancelled or deleted, or stops waiting."""
-    return run is not None and (run.status in ("pending", "running") or step_label(step) in run.waiting_for)
+def may_wait_for_step(run: Run, step: str) -> bool:
+    """A run does not leave a step's line when it is deleted, or if its worker dies just as it stops waiting."""
+    return run.status in ("pending", "running") or step_label(step) in run.waiting_for
 
 
 def holder_priority(slot: Item) -> int:

@@ -52,7 +52,7 @@ _TIMED = re.compile(
     rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|expiry|future|gate|started|tag/[^/]+)/"
     rb"|first/[^/]+/[^/]+/\d{7})(\d{14})/([^/]+)"
 )
-_LINE = re.compile(rb"workflows/steps/([^/]+)/line/.+")
+_COUNTED = re.compile(rb"workflows/(?:\d\d/paused/([^/]+)|steps/([^/]+)/line/[^/]+)/[^/]+")
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -150,9 +150,14 @@ def parse_held(key: bytes) -> tuple[str, str] | None:
     return None
 
 
-def step_in_line(key: bytes) -> str | None:
-    """The step whose line the key belongs to, if any."""
-    return unescape(match[1]) if (match := _LINE.fullmatch(key)) else None
+def last_id(key: bytes) -> str | None:
+    """The run id in which an index key ends."""
+    return unescape(key.rpartition(b"/")[2])
+
+
+def counted_name(key: bytes) -> str | None:
+    """The workflow of a paused key, or the step of a place in a line. None for any other key."""
+    return unescape(match[1] or match[2]) if (match := _COUNTED.fullmatch(key)) else None
 
 
 class StepKeys:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,14 +16,13 @@ from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Item
 from kvstore.runs import envelope
 from kvstore.runs import keys as layout
-from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, WorkerInfo, try_decode
 from kvstore.runs.rules import GUARD, INPUT
-from kvstore.runs.store import Store, find, require, scan
+from kvstore.runs.store import Store, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.transitions import index_keys
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
@@ -170,6 +169,16 @@ async def list_runs(
     return RunPage(runs, _cursor(before))
 
 
+async def pages(
+    store: Store, *, status: str | None = None, name: str | None = None, tags: Mapping[str, str] | None = None
+) -> AsyncIterator[RunPage]:
+    """All pages of `list_runs`."""
+    page = None
+    while page is None or page.cursor is not None:
+        cursor = page.cursor if page else None
+        yield (page := await list_runs(store, status=status, name=name, tags=tags, limit=LIST_RUNS_MAX, cursor=cursor))
+
+
 async def _candidates(store: Store, tags: dict[str, str], before: bytes) -> tuple[list[Item], bytes]:
     """As `_newest`. It follows the index of the rarest tag, and drops what the other indexes rule out."""
     if not tags:
@@ -204,10 +213,7 @@ def _place(item: Item) -> bytes:
 
 
 async def _indexed(store: Store, item: Item) -> Run | None:
-    try:
-        stored = await find(store, parsed[1]) if (parsed := layout.parse_timed(item.key)) else None
-    except UnreadableRecord:
-        return None
+    stored = await find_readable(store, layout.last_id(item.key))
     if stored is None or stored.run.deleting or item.key not in index_keys(RunKeys(stored.run.id), stored.run):
         return None
     return stored.run

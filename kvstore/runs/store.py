@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from kvstore.base.time_corrections import Corrections
-from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
+from kvstore.operations import Condition, Delete, Found, Item, Page, TxnDone, TxnOperation
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end, unescape
 from kvstore.runs.records import Entry, Message, Published, decode
-from kvstore.runs.transitions import Stored
+from kvstore.runs.transitions import Stored, unchanged
 
 
 class Store(Protocol):
@@ -23,17 +23,23 @@ class Store(Protocol):
 
     async def get_record(self, key: bytes, /) -> Found | None: ...
 
-    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page: ...
+    async def scan_page(
+        self, *, start: bytes, end: bytes, limit: int, reverse: bool, keys_only: bool = False
+    ) -> Page: ...
 
     async def txn(
         self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
     ) -> TxnDone: ...
 
 
-async def scan(store: Store, prefix: bytes, *, start: bytes | None = None) -> AsyncIterator[Item]:
+async def scan(
+    store: Store, prefix: bytes, *, start: bytes | None = None, keys_only: bool = False
+) -> AsyncIterator[Item]:
     cursor: bytes | None = start or prefix
     while cursor is not None:
-        page = await store.scan_page(start=cursor, end=prefix_end(prefix), limit=1_000, reverse=False)
+        page = await store.scan_page(
+            start=cursor, end=prefix_end(prefix), limit=1_000, reverse=False, keys_only=keys_only
+        )
         for item in page.items:
             yield item
         cursor = page.cursor
@@ -50,15 +56,26 @@ async def find(store: Store, run_id: str) -> Stored | None:
     return stored
 
 
+async def find_readable(store: Store, run_id: str | None) -> Stored | None:
+    """For ids that come from other keys: a foreign key or a damaged record counts as no run."""
+    try:
+        return await find(store, run_id) if run_id else None
+    except UnreadableRecord:
+        return None
+
+
 async def require(store: Store, run_id: str) -> Stored:
-    stored = await find(store, run_id)
+    return existing(run_id, await find(store, run_id))
+
+
+def existing(run_id: str, stored: Stored | None) -> Stored:
     if stored is None or stored.run.deleting:
-        raise not_found(run_id)
+        raise RunNotFound(f"run {run_id!r} does not exist")
     return stored
 
 
-def not_found(run_id: str) -> RunNotFound:
-    return RunNotFound(f"run {run_id!r} does not exist")
+async def delete_unchanged(store: Store, item: Item) -> None:
+    await store.txn([unchanged(item.key, item)], [Delete(0, item.key)], [])
 
 
 @dataclass(slots=True)

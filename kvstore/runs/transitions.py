@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
-from kvstore.operations import Compare, Condition, Delete, Put, TxnOperation
+from kvstore.operations import Compare, Condition, Delete, Found, Item, Put, TxnOperation
 from kvstore.runs import envelope
 from kvstore.runs.gates import move_ticket
 from kvstore.runs.keys import RunKeys
@@ -47,6 +47,11 @@ class Stored(NamedTuple):
     def unchanged(self) -> Compare:
         # Values never repeat, because of the nonce and the counts of claims and retries.
         return Compare(RunKeys(self.run.id).record, "value", "==", self.data)
+
+
+def unchanged(key: bytes, read: Found | Item | None) -> Compare:
+    """The condition that the key is still as it was read, or still absent."""
+    return Compare(key, "mod_revision", "==", read.mod_revision if read else 0)
 
 
 def stored_keys(run: Run) -> dict[bytes, bytes]:

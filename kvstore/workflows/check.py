@@ -6,7 +6,6 @@ Invariant: one run's journal is in memory at a time.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -17,7 +16,6 @@ from typing import Any, Literal
 from kvstore.client import Client, Item
 from kvstore.runs import gates, queries, store
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import FINISHED, Failure, Run, decode
 from kvstore.runs.rules import RULES
 from kvstore.runs.views import RunInfo
@@ -105,15 +103,8 @@ def _replaced(catalog: Catalog, workers: list[set[str]]) -> set[str]:
     return {name for names, one in zip(workers, likeness, strict=True) if one == best > 0 for name in names}
 
 
-async def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
-    cursor = None
-    while True:
-        page = await queries.list_runs(kv, limit=LIST_RUNS_MAX, cursor=cursor)
-        for run in page.runs:
-            if run.status not in FINISHED:
-                yield run
-        if (cursor := page.cursor) is None:
-            return
+def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
+    return (run async for page in queries.pages(kv) for run in page.runs if run.status not in FINISHED)
 
 
 class _Checker:
@@ -149,19 +140,12 @@ class _Checker:
             return "pause", f"presumably: it was not replayed, because this code got stuck in {STUCK_MAX} other runs"
         if any(item.key == keys.signals for item in items):
             items = [*items, *[item async for item in store.scan(self._kv, keys.sent_signals)]]
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[Finding | None] = loop.create_future()
-
-        def outside_task() -> None:
-            if not done.cancelled():
-                try:
-                    done.set_result(self._replay(workflow, run, store.Contents.of(keys, items)))
-                except Exception as error:
-                    self._stuck[workflow] += isinstance(error, RunStuck)
-                    done.set_exception(error)
-
-        loop.call_soon(outside_task)
-        return await done
+        try:
+            contents = store.Contents.of(keys, items)
+            return await self._supervisor.outside_task(lambda: self._replay(workflow, run, contents))
+        except RunStuck:
+            self._stuck[workflow] += 1
+            raise
 
     def _replay(self, workflow: Workflow[..., Any], run: Run, contents: store.Contents) -> Finding | None:
         entries, payloads = contents.journal, self._settings.payloads

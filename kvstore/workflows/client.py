@@ -4,36 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import math
 from collections.abc import Coroutine, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
+from kvstore.client import Client, Invalid, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
-from kvstore.recipes.tasks import first
-from kvstore.runs import control, envelope, queries, store, transitions
+from kvstore.runs import control, envelope, queries, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
-from kvstore.runs.records import Run, Status, decode
+from kvstore.runs.records import Run, Status
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows import tracing
 from kvstore.workflows.client_types import typed_result, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
-from kvstore.workflows.published import wait_published
+from kvstore.workflows.outcomes import Ending, wait, wait_published
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.hints import Converter
 
-LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
 UNAWAITED_MAX = 256
-
-Ending = tuple[Run, bytes]  # a finished or paused run, and its result if it has one
 
 _STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
 TRAILING_SECONDS_MAX = 5.0  # a local clock that is further ahead of the store's is wrong
@@ -312,59 +306,3 @@ async def collect(
         runs += page.runs
         if (cursor := page.cursor) is None or len(runs) == limit:
             return RunPage(runs, cursor)
-
-
-async def wait(
-    kv: Client,
-    run_id: str,
-    timeout: float | None,
-    local: asyncio.Future[Ending | None] | None = None,
-    *,
-    new: bool = False,
-) -> Ending:
-    """Wait, through any outage, until the run is finished or paused. `new` skips a read that would come too early."""
-    if timeout == 0:
-        if outcome := await _read_outcome(kv, run_id, None):
-            return outcome
-    else:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                if local is not None:
-                    await first(local, timeout=LOCAL_WAIT_SECONDS)
-                    if local.done() and (outcome := local.result()):
-                        return outcome
-                while True:
-                    with suppress(Compacted, InvalidResumeToken):
-                        outcome = None if new else await _read_outcome(kv, run_id, math.inf)
-                        return outcome or await _watch_outcome(kv, run_id)
-    raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
-
-
-async def _read_outcome(kv: Client, run_id: str, timeout: float | None) -> Ending | None:
-    keys = RunKeys(run_id)
-    page = await kv.scan_page(start=keys.record, end=keys.result + b"\0", timeout=timeout)
-    values = {item.key: item.value for item in page.items}
-    run = _record(run_id, values.get(keys.record))
-    return (run, values.get(keys.result, b"")) if run.status in (*_STOPPED, "completed") else None
-
-
-async def _watch_outcome(kv: Client, run_id: str) -> Ending:
-    """The result comes from the watch too, because a short retention may delete it before another read."""
-    keys, run = RunKeys(run_id), None
-    async with kv.watch(start=keys.record, end=keys.result + b"\0", timeout=math.inf) as events:
-        # It may have ended before the watch began. A get costs a node far less than the scan.
-        ended = _record(run_id, await kv.get(keys.record, timeout=math.inf)).status in (*_STOPPED, "completed")
-        if ended and (outcome := await _read_outcome(kv, run_id, math.inf)):
-            return outcome
-        while True:
-            event = await anext(events)  # the changes of one revision arrive in key order, so the record is first
-            if event.key == keys.record and (run := _record(run_id, event.value)).status in _STOPPED:
-                return run, b""
-            if event.key == keys.result and event.value and run:
-                return run, event.value
-
-
-def _record(run_id: str, data: bytes | None) -> Run:
-    if data is None or (run := decode(Run, data)).deleting:
-        raise store.not_found(run_id)
-    return run

@@ -199,7 +199,7 @@ class Workflow(_Definition, Generic[P, R]):
     async def execute(self, arguments: bytes) -> bytes:
         """Call the function with a run's stored input, and encode its result."""
         replay = running(self._label)
-        if problem := methods.clash(self.name, self.origin, replay.origin):
+        if problem := methods.clash(self.name, self.origin, replay.run.origin):
             replay.refuse(f"the run was started for another class. {problem}. Then retry the run")
         replay.signature = self.signature
         args, kwargs = replay.receive_input(

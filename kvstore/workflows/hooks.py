@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from contextvars import Context, copy_context
 from typing import Any
 
@@ -37,35 +37,26 @@ def checked(hook: Hook | None, name: str) -> Callable[[Any], Manager] | None:
     raise TypeError(f"{name} must take one argument, or none")
 
 
-@contextmanager
-def entered(manager: Any) -> Iterator[None]:
-    failure = None
-    with manager:
-        try:
-            yield
-        except BaseException as error:
-            failure = error
-            raise
-    if failure is not None:
-        raise failure
+class Entered:
+    """Enters a hook's context manager, and ignores what its exit returns. `async with` takes either kind."""
 
+    def __init__(self, manager: Any) -> None:
+        if not isinstance(manager, AbstractContextManager | AbstractAsyncContextManager):
+            raise TypeError(f"a hook must return a context manager, not {manager!r:.60}")
+        self._manager: Any = manager
+        self._is_async = isinstance(manager, AbstractAsyncContextManager)
 
-@asynccontextmanager
-async def entered_on_loop(manager: Any) -> AsyncIterator[None]:
-    """For either kind of context manager."""
-    if not isinstance(manager, AbstractAsyncContextManager):
-        with entered(manager):
-            yield
-        return
-    failure = None
-    async with manager:
-        try:
-            yield
-        except BaseException as error:
-            failure = error
-            raise
-    if failure is not None:
-        raise failure
+    def __enter__(self) -> None:
+        self._manager.__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        self._manager.__exit__(*error)
+
+    async def __aenter__(self) -> None:
+        await self._manager.__aenter__() if self._is_async else self.__enter__()
+
+    async def __aexit__(self, *error: Any) -> None:
+        await self._manager.__aexit__(*error) if self._is_async else self.__exit__(*error)
 
 
 @asynccontextmanager
@@ -79,7 +70,7 @@ async def entered_in_task(manager: Any) -> AsyncIterator[None]:
     leaving = asyncio.Event()
 
     async def hold() -> None:
-        async with entered_on_loop(manager):
+        async with Entered(manager):
             ready.set_result(copy_context())
             await leaving.wait()
 

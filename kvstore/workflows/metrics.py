@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.recipes.consumer_metrics import SECONDS
 from kvstore.runs.census import Census
 
-SECONDS = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 5, 30, 300, 3600)
 STEP_SERIES_MAX = 1_000
 STEP_OUTCOMES = ("completed", "retried", "failed")
 

@@ -13,22 +13,24 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource, bridged
+from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs import queries
 from kvstore.runs.records import Run
 from kvstore.workflows import hooks, methods
 from kvstore.workflows.check import CheckReport, RunProblem, check_runs
-from kvstore.workflows.client import Ending, Workflows
+from kvstore.workflows.client import Workflows
 from kvstore.workflows.definitions import Catalog, Workflow
 from kvstore.workflows.dispatching.cron import Cron
 from kvstore.workflows.dispatching.membership import Membership, Settings
 from kvstore.workflows.engine import step_clients
 from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec, Payloads
-from kvstore.workflows.worker_tasks import Retrier, log
+from kvstore.workflows.worker_tasks import log
 
 CONCURRENCY = 100
 CONCURRENCY_MAX = 10_000
@@ -122,7 +124,7 @@ class Worker(Resource[C]):
         self._cleanup = cleanup = AsyncExitStack()
         cleanup.enter_context(step_clients.serving(kv, self._kv))
         settings = self._settings
-        retrier = Retrier(kv, settings.metrics.errors.inc)
+        retrier = Retrier(kv, log, settings.metrics.errors.inc)
         try:
             await self._refuse_namesakes(kv)
             if self._lifespan is not None:

@@ -3,12 +3,14 @@
 import asyncio
 import contextvars
 import itertools
+import logging
 from contextlib import contextmanager
 
 import pytest
 
 from jepsen import simulate
 from kvstore.client import Client, KVError, Put, SyncClient, Timeout, Unavailable
+from kvstore.recipes.retrier import Retrier
 from kvstore.runs import keys
 from kvstore.testing import ThreadedCluster
 from kvstore.workflows import (
@@ -26,7 +28,6 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.dispatching.dispatcher import Dispatcher
 from kvstore.workflows.dispatching.head import Head
-from kvstore.workflows.worker_tasks import Retrier
 from tests.workflows.simulated import job, metric, reach, simulated, work
 
 
@@ -96,7 +97,7 @@ async def test_an_eager_start_does_not_overtake_a_ready_run(cluster, kv, runs):
     async def execute(due):
         pass
 
-    dispatcher = Dispatcher(kv, Retrier(kv, lambda: None), "execute", execute, concurrency=1)
+    dispatcher = Dispatcher(kv, Retrier(kv, logging.getLogger(), lambda: None), "execute", execute, concurrency=1)
     head = Head(keys.due_prefix(keys.RunKeys("a").partition, "job", 1), dispatcher.changed)
     await head.fill(kv)
     for seconds, accepted in ((60, True), (0, False)):

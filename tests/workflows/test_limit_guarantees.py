@@ -2,10 +2,13 @@
 
 import asyncio
 import itertools
+from unittest import mock
 
 import pytest
 
 from jepsen import simulate
+from kvstore.runs.gate_review import Review
+from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.workflows import RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
 from tests.workflows.simulated import job, metric, reach, simulated, work
 from tests.workflows.test_limits import all_clean, gated, queued
@@ -112,12 +115,13 @@ async def test_a_failed_run_that_its_limit_key_paused_still_queues(cluster, kv, 
         await queued(cluster, runs, "failed")
 
 
-def folders(concurrency):
-    @workflow(concurrency=concurrency)
+def folders(concurrency, timeout=None):
+    @workflow(concurrency=concurrency, timeout=timeout)
     async def folder(route):
         if route:
             await wait_signal("go")
-            await {"direct": folder, "plain": plain, "other": other}[route](None)
+            async with asyncio.timeout(timeout):
+                await {"direct": folder, "plain": plain, "other": other}[route](None)
 
     @workflow
     async def plain(_):
@@ -130,15 +134,18 @@ def folders(concurrency):
     return [folder, plain, other]
 
 
-@pytest.mark.parametrize(("route", "roots"), [("direct", 2), ("direct", 40), ("plain", 2), ("other", 2)])
-def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots):
+@pytest.mark.parametrize(
+    ("route", "roots", "timeout"),
+    [("direct", 2, None), ("direct", 40, None), ("plain", 2, None), ("other", 2, None), ("direct", 2, 86_400)],
+)
+def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots, timeout):
     async def main(cluster):
         async def paused():
             return await runs.list(status="paused")
 
         async with cluster.client() as kv:
             runs = Workflows(kv)
-            async with Worker(kv, folders(2)):
+            async with Worker(kv, folders(2, timeout)):
                 ids = [await runs.start("folder", route) for _ in range(roots)]
                 await reach(cluster, runs, ids[1], "waiting")
                 for run_id in ids:
@@ -147,13 +154,34 @@ def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots):
                 (child,) = await paused()
                 with pytest.raises(RunPaused, match="Deadlock: the run needs a slot of workflow"):
                     await runs.result(child.id)
-            async with Worker(kv, folders(100)):
+            async with Worker(kv, folders(100, timeout)):
                 await runs.retry(child.id)
                 for run_id in ids:
                     await runs.result(run_id)
                 await all_clean(cluster, kv)
 
     simulate(main, seeds=1, faults=False)
+
+
+@simulated
+async def test_a_deadlock_that_a_timeout_soon_ends_pauses_nothing(cluster, kv, runs):
+    async with Worker(kv, folders(1, timeout=60)):
+        await runs.signal("root", "go", start=("folder", "direct"))
+        await asyncio.sleep(50)
+        assert not await runs.list(status="paused")
+        await reach(cluster, runs, "root", "failed")
+
+
+@simulated
+async def test_a_deadlock_that_an_older_release_left_is_found(cluster, kv, runs):
+    with mock.patch.object(Review, "_block"):
+        async with Worker(kv, folders(1)):
+            await runs.signal("root", "go", start=("folder", "direct"))
+            await asyncio.sleep(20)
+    assert not await runs.list(status="paused")
+    await kv.delete(PAUSED_INDEXED)  # which that release does not write
+    async with Worker(kv, folders(1)):
+        await cluster.until(lambda: runs.list(status="paused"))
 
 
 @simulated

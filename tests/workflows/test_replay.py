@@ -517,3 +517,19 @@ async def test_a_missing_await_is_named(driver):
     for passed in (False, True):
         record = await driver.execute(await driver.start(flow, passed), flow)
         assert record.status == "failed" and "missing `await`" in record.error.message
+
+
+@driven
+async def test_now_does_not_go_back_on_a_worker_whose_estimate_trails(driver):
+    @step
+    async def trail():
+        driver.skipped -= 3
+
+    @workflow
+    async def flow():
+        before = await now()
+        await sleep(2)
+        await trail()
+        return (await now() - before).total_seconds()
+
+    assert await driver.complete(flow) >= 2

@@ -106,6 +106,20 @@ async def test_runs_that_have_left_the_line_hold_nobody_up(cluster, kv, runs):
 
 
 @simulated
+async def test_a_run_that_gives_up_hands_the_timer_of_the_rate_on(cluster, kv, runs):
+    service = Service(rate_limit=(1, 5))
+    async with Worker(kv, [service.flow]):
+        await runs.result(await runs.start(service.flow, "first"))
+        for label, patience in (("cancelled", None), ("impatient", 2), ("last", None)):
+            await reach(cluster, runs, await runs.start(service.flow, label, 1, patience, id=label), "waiting")
+        await runs.cancel("cancelled")
+        await runs.result("last")
+        assert await waiting_keys(kv) == []
+    assert service.labels == ["first", "last"]
+    assert service.duration < 5.5
+
+
+@simulated
 async def test_the_slot_of_a_dead_worker_ends_with_its_lease(cluster, kv, runs):
     service = Service(seconds=5, concurrency=1)
     doomed = cluster.spawn(serve, cluster, service.flow)

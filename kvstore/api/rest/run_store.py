@@ -48,7 +48,8 @@ class RunStore:
         assert found is None or isinstance(found, Found), f"a get returned {type(found).__name__}"
         return found
 
-    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool, keys_only: bool = False) -> Page:
+        """The values are always read."""
         await asyncio.sleep(0)  # a local read may finish without yielding
         span = Span(start=start, end=end)
         return await self._ranges.read_page(

@@ -124,7 +124,7 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 
     Exits with 3 if the run does not exist. With --wait, exits with 1 unless the run completed.
     """
-    from kvstore.workflows.client import wait
+    from kvstore.workflows.outcomes import wait
 
     async with _connect(target) as (client, runs):
         run = await runs.describe(run_id)

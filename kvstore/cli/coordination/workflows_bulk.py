@@ -21,7 +21,6 @@ from kvstore.cli.target import Target
 from kvstore.cli.threads import confirm
 from kvstore.runs import queries
 from kvstore.runs.errors import RunNotFound
-from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run
 
 if TYPE_CHECKING:
@@ -117,22 +116,12 @@ async def change_runs(target: Target, client: Client, selection: Selection, acti
 async def _select(client: Client, selection: Selection, statuses: Collection[str]) -> list[_Row]:
     """Oldest first, so that a parent comes before the children that its retry or cancellation covers."""
     rows: list[_Row] = []
-    cursor = None
-    while True:
-        page = await queries.list_runs(
-            client,
-            status=selection.status,
-            name=selection.name,
-            tags=selection.tags,
-            limit=LIST_RUNS_MAX,
-            cursor=cursor,
-        )
+    async for page in queries.pages(client, status=selection.status, name=selection.name, tags=selection.tags):
         rows += [_Row(run.id, run.name, run.status, run.created_at) for run in page.runs if run.status in statuses]
         if len(rows) > SELECTED_MAX:
             message = f"more than {SELECTED_MAX:,} runs match"
             raise failure.CommandFailed("TOO_LARGE", message, hint="Add --status, --name or --tag")
-        if (cursor := page.cursor) is None:
-            return rows[::-1]
+    return rows[::-1]
 
 
 async def _change(client: Client, row: _Row, statuses: Collection[str], action: Action) -> KVError | None:

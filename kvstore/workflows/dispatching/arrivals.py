@@ -30,6 +30,7 @@ SETTLE_SECONDS = 0.25
 HORIZONS_MAX = 1_000
 SWEEP_KEYS_MAX = 5_000  # per range. The dispatchers work off a longer one first
 SENDS_MAX = 64  # at a time, per range
+_AFTER_REVISIONS = 2**63  # a sequence goes in `Ticket.revision`, from which release 0.4.0 also derives a waiter's key
 
 
 @dataclass(slots=True)
@@ -142,7 +143,7 @@ class Arrivals:
                 failure = Failure(cause.type, message, cause.traceback)
                 return with_status(run, "paused", now_ms(self._kv), error=failure, waiting_for=reason), error
         fresh = not run.claims or run.ticket is not None
-        order = 2**63 + run.sequence if run.sequence else found.mod_revision if found else 0
+        order = _AFTER_REVISIONS + run.sequence if run.sequence else found.mod_revision if found else 0
         ticket = Ticket(gate, "waiting", run.due_at or 0, order, workflow.version, fresh)
         return with_status(run, "pending", now_ms(self._kv), ticket=ticket, waiting_for=reason), None
 

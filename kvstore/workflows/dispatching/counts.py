@@ -11,19 +11,21 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from kvstore.client import Client
+from kvstore.recipes.retrier import Retrier
 from kvstore.runs import census
 from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.runs.records import WorkerInfo
+from kvstore.workflows.dispatching.policies import Policies
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.worker_tasks import Retrier
 
 PAUSE_SECONDS_MIN = 10.0
 PAUSE_PER_SECOND = 20  # of counting
 
 
 class Counts:
-    def __init__(self, kv: Client, worker: str, retrier: Retrier, metrics: WorkerMetrics) -> None:
+    def __init__(self, kv: Client, worker: str, retrier: Retrier, metrics: WorkerMetrics, policies: Policies) -> None:
         self._kv = kv
+        self._policies = policies
         self._worker = worker
         self._retrier = retrier
         self._metrics = metrics
@@ -46,7 +48,8 @@ class Counts:
         if self._older_seen:
             await self._kv.delete(PAUSED_INDEXED)
             self._older_seen = not all(info.indexes for info in self._peers.values())
-        if not self._older_seen and self._worker == min(self._peers):
+        if not self._older_seen and self._worker == min(self._peers) and not await self._kv.get_record(PAUSED_INDEXED):
+            await self._policies.remind_all()  # older workers set no timer at a gate whose holders are deadlocked
             await census.complete_index(self._kv)
 
     async def report(self) -> None:

@@ -19,10 +19,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Compare, Put
-from kvstore.runs.keys import ROOT, RunKeys, escape_name
-from kvstore.runs.records import FINISHED, Record, Run, Time, encode, try_decode
-from kvstore.runs.transitions import Plan, create, new_run
+from kvstore.client import Client, Put
+from kvstore.runs.keys import ROOT, escape_name
+from kvstore.runs.records import FINISHED, Record, Time, encode, try_decode
+from kvstore.runs.store import find_readable
+from kvstore.runs.transitions import Plan, create, new_run, unchanged
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
@@ -78,10 +79,7 @@ class Cron:
         previous = (cursor.started or cursor.time) // 1000 if cursor else 0
         busy = self._workflow.overlap == "skip" and await self._is_unfinished(kv, previous)
         new = Cursor(self._text, (tick or handled) * 1000, seed, correction.stamp, previous * 1000 if busy else 0)
-        plan = Plan(
-            [Compare(self._key, "mod_revision", "==", found.mod_revision if found else 0)],
-            [Put(0, self._key, encode(new))],
-        )
+        plan = Plan([unchanged(self._key, found)], [Put(0, self._key, encode(new))])
         if tick is not None and not busy and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
             self._metrics.cron_runs.inc()
             return True
@@ -92,8 +90,8 @@ class Cron:
         return advanced
 
     async def _is_unfinished(self, kv: Client, tick: int) -> bool:
-        run = try_decode(Run, await kv.get(RunKeys(self._id(tick)).record) or b"")
-        return run is not None and run.status not in FINISHED
+        stored = await find_readable(kv, self._id(tick))
+        return stored is not None and stored.run.status not in FINISHED
 
     def _id(self, tick: int) -> str:
         return f"{self._workflow.name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -13,8 +13,9 @@ from contextvars import copy_context
 from functools import partial
 
 from kvstore.client import Client, Invalid, TooLarge
+from kvstore.recipes.retrier import Retrier
 from kvstore.workflows.dispatching.head import Due, Head
-from kvstore.workflows.worker_tasks import Retrier, now_ms, timer_seconds
+from kvstore.workflows.worker_tasks import now_ms, timer_seconds
 
 TAKEOVER_MS = 250
 RETRY_SECONDS = 0.5

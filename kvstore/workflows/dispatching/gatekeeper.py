@@ -10,14 +10,15 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Compare, Delete, Item
+from kvstore.client import Client, Item
 from kvstore.runs import gates, keys
 from kvstore.runs.deadlocks import find_deadlock
 from kvstore.runs.gate_review import WAITERS_MAX, Contents, Review
 from kvstore.runs.gates import Gate
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run, try_decode
-from kvstore.runs.transitions import Stored, move, with_status
+from kvstore.runs.store import delete_unchanged, find_readable
+from kvstore.runs.transitions import move, with_status
 from kvstore.workflows import logs
 from kvstore.workflows.definitions import Catalog
 from kvstore.workflows.dispatching.arrivals import Arrivals
@@ -92,20 +93,19 @@ class Gatekeeper:
             if review.may_deadlock and not review.passed:
                 await self._break_deadlock(gate)
         elif failed:  # a waiter's key changes with its record, unless that is damaged or was removed by other means
-            item = review.passed[failed - 1][0]
-            await self._kv.txn([Compare(item.key, "mod_revision", "==", item.mod_revision)], [Delete(0, item.key)])
+            await delete_unchanged(self._kv, review.passed[failed - 1][0])
         return failed is None
 
     async def _lend_priority(self, gate: Gate, slots: list[Item], priority: int) -> None:
         """Otherwise the waiter would wait for every run that goes before the holders."""
-        for run_id in filter(None, (keys.unescape(slot.key.removeprefix(gate.slots)) for slot in slots)):
-            data = await self._kv.get(RunKeys(run_id).record) or b""
-            if (run := try_decode(Run, data)) and run.ticket and run.status != "running" and run.priority < priority:
-                await self._kv.txn([Stored(run, data).unchanged()], move(run, replace(run, priority=priority)))
+        for slot in slots:
+            stored = await find_readable(self._kv, keys.last_id(slot.key))
+            if stored and (run := stored.run).ticket and run.status != "running" and run.priority < priority:
+                await self._kv.txn([stored.unchanged()], move(run, replace(run, priority=priority)))
 
     async def _break_deadlock(self, gate: Gate) -> None:
         """Pause one waiting child. Only an operator can tell which run may be given up."""
-        if (found := await find_deadlock(self._kv, gate)) is None:
+        if (found := await find_deadlock(self._kv, gate, now_ms(self._kv))) is None:
             return
         run = found.waiter.run
         failure = Failure(
@@ -146,5 +146,5 @@ class Gatekeeper:
             if found and ((run := try_decode(Run, found.value)) is None or item.key in gates.keys_at_gate(run)):
                 return False
         # The key changes together with the record, so if it is as it was before that read, it has no run.
-        await self._kv.txn([Compare(item.key, "mod_revision", "==", item.mod_revision)], [Delete(0, item.key)])
+        await delete_unchanged(self._kv, item)
         return True

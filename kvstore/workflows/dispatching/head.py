@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvstore.client import Client
+from kvstore.recipes.retrier import Retrier
 from kvstore.runs.keys import parse_timed, prefix_end, priority_of
-from kvstore.workflows.worker_tasks import Retrier
 
 KEYS_MIN = 8
 PAGE_KEYS = 64

@@ -16,10 +16,10 @@ from functools import partial
 
 from kvstore.client import Client, KVError, Unavailable
 from kvstore.recipes.mirror import Records, follow
+from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions
 from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
-from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.counts import Counts
 from kvstore.workflows.dispatching.cron import Cron
@@ -31,9 +31,10 @@ from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.dispatching.runner import Runner
 from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
-from kvstore.workflows.worker_tasks import Retrier, now_ms
+from kvstore.workflows.worker_tasks import now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes
 PROMOTIONS_MAX = 32  # at a time
@@ -72,7 +73,7 @@ class Membership:
             kv, settings.catalog, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog
         )
         self._step_limits = StepLimits(kv, self._lease, retrier)
-        self._counts = Counts(kv, self.id, retrier, settings.metrics)
+        self._counts = Counts(kv, self.id, retrier, settings.metrics, self._policies)
         self._runner = Runner(
             kv,
             self.id,

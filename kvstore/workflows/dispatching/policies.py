@@ -13,10 +13,12 @@ import asyncio
 from collections.abc import Iterable, Mapping
 
 from kvstore.client import Client, Compare, Delete, Put, Unavailable
+from kvstore.recipes.retrier import Retrier
 from kvstore.runs import gates, keys, queries
 from kvstore.runs.gates import Gate, Policy
 from kvstore.runs.records import Limit, WorkerInfo, encode, try_decode
-from kvstore.workflows.worker_tasks import Retrier, now_ms
+from kvstore.runs.transitions import unchanged
+from kvstore.workflows.worker_tasks import now_ms
 
 PAGE_KEYS = 500
 
@@ -61,16 +63,20 @@ class Policies:
             self._changed.clear()
             await self._retrier.until_done("apply changed limits", self._reconcile)
 
-    async def _reconcile(self) -> None:
+    async def remind_all(self) -> None:
+        for name in await self._names():
+            await self._remind(name, b"worker " + self._worker.encode())
+
+    async def _names(self) -> list[str]:
         """A workflow without a policy has no waiters that a review has seen."""
-        stored = [item.key async for item in self._kv.scan(prefix=gates.POLICIES, keys_only=True)]
-        for key in stored:
-            if (name := keys.unescape(key.removeprefix(gates.POLICIES))) is None:
-                continue
-            policy, revision = await self._refresh(name)
+        stored = self._kv.scan(prefix=gates.POLICIES, keys_only=True)
+        return [name async for item in stored if (name := keys.unescape(item.key.removeprefix(gates.POLICIES)))]
+
+    async def _reconcile(self) -> None:
+        for name in await self._names():
+            (policy, revision), key = await self._refresh(name), gates.policy_key(name)
             if policy.announcer == self._worker:
-                for partition in range(keys.PARTITIONS):
-                    await self._remind(partition, name, revision)
+                await self._remind(name, b"policy %d" % revision)
                 done = Put(0, key, encode(Policy(policy.limits))) if policy.limits else Delete(0, key)
                 await self._kv.txn([Compare(key, "mod_revision", "==", revision)], [done])
 
@@ -88,9 +94,8 @@ class Policies:
                 return policy, revision
             # While this worker is registered, its death or the next change of its view leads to another check.
             registered = Compare(keys.worker_key(self._worker), "version", ">", 0)
-            unchanged = Compare(key, "mod_revision", "==", revision)
             try:
-                done = await self._kv.txn([registered, unchanged], [Put(0, key, encode(new))])
+                done = await self._kv.txn([registered, unchanged(key, found)], [Put(0, key, encode(new))])
             finally:
                 self._changed.set()
             if done.failed == 0:
@@ -102,15 +107,18 @@ class Policies:
             return Policy(limits, self._worker)
         return Policy(policy.limits, self._worker) if policy.announcer and policy.announcer not in workers else None
 
-    async def _remind(self, partition: int, name: str, revision: int) -> None:
-        prefix = gates.gates_prefix(partition, name)
+    async def _remind(self, name: str, cause: bytes) -> None:
+        for partition in range(keys.PARTITIONS):
+            await self._remind_under(gates.gates_prefix(partition, name), cause)
+
+    async def _remind_under(self, prefix: bytes, cause: bytes) -> None:
         cursor: bytes | None = prefix
         while cursor is not None and cursor < (end := keys.prefix_end(prefix)):
             page = await self._kv.scan_page(start=cursor, end=end, limit=PAGE_KEYS, keys_only=True)
             cursor, waiting = page.cursor, {}
             for item in page.items:
                 if (gate := Gate.of_key(item.key)) and item.key.startswith(gate.waiters):
-                    waiting[gate.prefix] = gate.reminder(now_ms(self._kv), b"policy %d" % revision)
+                    waiting[gate.prefix] = gate.reminder(now_ms(self._kv), cause)
             if waiting:
                 await self._kv.txn([], [Put(0, key, b"") for key in waiting.values()])
                 cursor = cursor and max(cursor, keys.prefix_end(max(waiting)))  # skip the rest of a long queue

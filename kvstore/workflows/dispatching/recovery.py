@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvstore.client import Client, Compare, Delete
+from kvstore.recipes.retrier import Retrier
 from kvstore.runs import transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
@@ -17,7 +18,7 @@ from kvstore.runs.records import Failure, Run
 from kvstore.runs.store import find, scan
 from kvstore.workflows import logs
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.worker_tasks import Retrier, now_ms
+from kvstore.workflows.worker_tasks import now_ms
 
 CRASHES_MAX = 6  # in a row, without a journal write
 CRASHES_WITHOUT_DELAY = 2

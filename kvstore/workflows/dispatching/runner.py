@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
+from kvstore.recipes.retrier import RETRY_SECONDS_MAX, Retrier
 from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run
 from kvstore.workflows import logs, tracing
-from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Catalog
 from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
@@ -27,9 +27,10 @@ from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
 from kvstore.workflows.engine.execution import Execution
 from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.metrics import Result, WorkerMetrics
+from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.values.payload import PLAIN, Payloads
-from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, now_ms
+from kvstore.workflows.worker_tasks import now_ms
 
 CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately
 

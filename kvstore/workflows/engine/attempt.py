@@ -240,8 +240,8 @@ class Attempt:
             return _NOTHING, _NOTHING
         manager = around(self._context)
         if self._step.threaded and isinstance(manager, AbstractContextManager):
-            return _NOTHING, hooks.entered(manager)
-        return hooks.entered_on_loop(manager), _NOTHING
+            return _NOTHING, hooks.Entered(manager)
+        return hooks.Entered(manager), _NOTHING
 
     def _timed_out(self, limit: float) -> TimeoutError:
         if self._progress.silent:

@@ -147,7 +147,7 @@ class Execution:
                 self._journal.check_lease()
                 if self._journal.stale:
                     await self._journal.read_inbox()
-                await self._outside_task(advance)
+                await self._supervisor.outside_task(advance)
                 advance = self._advance
                 if self._waits.needs_inbox:
                     await self._journal.check_inbox()
@@ -167,22 +167,6 @@ class Execution:
             self._supervisor.watchdog.pause(self._journal, str(error))
         except CannotContinue:
             pass
-
-    def _outside_task(self, function: Callable[[], None]) -> asyncio.Future[None]:
-        future = self._loop.create_future()
-
-        def call() -> None:
-            if rest := self._supervisor.watchdog.rest():
-                self._loop.call_later(rest, call)
-            elif not future.cancelled():
-                try:
-                    function()
-                    future.set_result(None)
-                except Exception as error:
-                    future.set_exception(error)
-
-        self._loop.call_soon(call)
-        return future
 
     # -- workflow code: no I/O
     def _recover(self) -> None:
@@ -258,7 +242,9 @@ class Execution:
                 self._begin(call)
         while replay.abandoned:
             call = replay.abandoned.popleft()
-            self._ready.pop(call, None)
+            if call in self._ready:
+                del self._ready[call]
+                self._permits.withdraw(call, self._ready)
             self._waits.discard(call)
             self._interrupted.discard(call)
             if (task := self._running.pop(call, None)) is not None:
@@ -285,7 +271,8 @@ class Execution:
                 child = call.variables.run(tracing.child_of, run, child)
                 journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
             elif call.kind == "now":  # see `Entry.start_stamp`
-                journal.add(replace(entry, started_at=self._kv.time_corrections.real(now), due_at=now))
+                time = self._kv.time_corrections.real(self._replay.clock(now))
+                journal.add(replace(entry, started_at=time, due_at=now))
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
         self._waits.add(call)

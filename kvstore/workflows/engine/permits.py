@@ -51,6 +51,13 @@ class Permits:
         self._refusals[call.name] = _Refusal(until, wake)
         return None
 
+    def withdraw(self, call: Call, others: Iterable[Call]) -> None:
+        """The code has given up a call that had not started. `others` are the calls that still wait to start."""
+        limit = call.request.step.limit
+        if self._limits is not None and limit is not None and all(other.name != call.name for other in others):
+            self._refusals.pop(call.name, None)
+            self._limits.leave(call.name, limit, self._journal.run)
+
     def expire(self) -> None:
         now, wake = self._journal.now(), self._journal.wake
         self._refusals = {name: one for name, one in self._refusals.items() if one.until > now and one.wake == wake}

@@ -31,6 +31,7 @@ from kvstore.workflows.values import payload
 
 STEPS = ("step", "compensation")
 OWN_CODE = "code"  # the position of a held failure that came from no entry
+TRAILING_MS_MAX = 60_000
 ADVICE = "Restore the code, or guard the change with patched() or a new version, and then retry the run"
 
 
@@ -98,8 +99,7 @@ class Replay(Scheduler):
         self.rules = rules_of(run, entries)
         self.payloads = payloads.under(self.rules)
         self.required = ""  # why older workers must not continue the run
-        self.origin = run.origin
-        self._run = run
+        self.run = run
         self._entries = entries
         self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation", GUARD)}
         self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
@@ -122,7 +122,7 @@ class Replay(Scheduler):
             self.run_ready()
         seen = sorted((one for one in self._unreached.values() if one.order), key=lambda one: one.order)
         # On a retry, the code after the journal's end counts as new: it failed there, and may have been corrected.
-        retried = bool(seen) and (seen[-1].finished_at or 0) < (self._run.retried_at or 0)
+        retried = bool(seen) and (seen[-1].finished_at or 0) < (self.run.retried_at or 0)
         retried_from = seen[-1] if retried and len(seen) == len(self._unreached) else None
         for entry in seen:
             self._repeating = entry is not retried_from
@@ -234,6 +234,11 @@ class Replay(Scheduler):
         self._branches[task] = branch
         return task
 
+    def clock(self, estimate: int) -> int:
+        """Invariant: `now()` never precedes the run's beginning or an earlier outcome, although workers estimate the
+        store's time differently. Only a time that a wrong clock has left is not followed."""
+        return self._time if 0 < self._time - estimate <= TRAILING_MS_MAX else estimate
+
     def time(self) -> float:
         return (self._time - self._began) / 1000
 
@@ -261,7 +266,7 @@ class Replay(Scheduler):
         parent = self._branch()
         parent.tasks += 1
         path = f"{parent.prefix}{parent.tasks}"
-        return _Branch(f"{path if len(path) < POSITION_BYTES_MAX // 2 else digest(self._run, path)}.")
+        return _Branch(f"{path if len(path) < POSITION_BYTES_MAX // 2 else digest(self.run, path)}.")
 
     def _number_as_recorded(self, waiting: wait_for.WaitFor) -> None:
         if wait_for.PATCH not in self._patches:
@@ -293,7 +298,7 @@ class Replay(Scheduler):
 
     async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
         detach_decimal()
-        CURRENT.set(RunContext(self._run.id, self._run.name, payloads=self.payloads))
+        CURRENT.set(RunContext(self.run.id, self.run.name, payloads=self.payloads))
         try:
             outcome = Outcome("completed", await self._hold_errors(body))
         except (Unloaded, GeneratorExit, KeyboardInterrupt):

@@ -21,14 +21,15 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from kvstore.client import Client, Compare, Delete, Item, Lease, LeasedPut, Put, TimedPut
+from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import spawn
-from kvstore.runs import transitions
 from kvstore.runs.gate_review import compacted
 from kvstore.runs.gates import GateState, may_wait_for_step
-from kvstore.runs.keys import RunKeys, StepKeys, unescape
+from kvstore.runs.keys import StepKeys, last_id
 from kvstore.runs.records import Limit, Record, Run, Time, encode, try_decode
-from kvstore.runs.transitions import Plan, Stored
-from kvstore.workflows.worker_tasks import Retrier, now_ms
+from kvstore.runs.store import delete_unchanged, find_readable
+from kvstore.runs.transitions import Plan, unchanged, wake
+from kvstore.workflows.worker_tasks import now_ms
 
 LINE_KEYS = 64  # that one look at the line reads
 FIRST_RECHECK_MS = 2_000  # the timer of the first run in line: a dead worker's slots end without a wake-up
@@ -119,6 +120,16 @@ class StepLimits:
         if limit.concurrency:
             self._start(partial(self._retrier.until_done, "free the slot of a step", release))
 
+    def leave(self, step: str, limit: Limit, run: Run) -> None:
+        """The run no longer waits for the step. It may have had the only timer for the next permit."""
+
+        async def vacate() -> None:
+            async with self._locks[step]:  # the run may be about to ask for another call
+                await self._kv.delete(StepKeys(step).place(run.priority, run.created_at, run.id))
+            self._wake_soon(step, limit)
+
+        self._start(partial(self._retrier.until_done, "leave the line of a step", vacate))
+
     def close(self) -> None:
         """The end of the lease frees the remaining slots."""
         self._closed = True
@@ -145,12 +156,11 @@ class StepLimits:
         slots = [item for item in slots if item.key != own_slot]
         allowed = limit.starts - sum(count for _, count in starts) if limit.starts else LINE_KEYS
         free = max(min(allowed, limit.concurrency - len(slots) if limit.concurrency else allowed), 0)
-        unchanged = Compare(keys.turn, "mod_revision", "==", turn.mod_revision if turn else 0)
         free_at = starts[0][0] + limit.period if allowed <= 0 else None
         places = [(item, try_decode(Place, item.value) or Place()) for item in line]
         overdue = [item for item, one in places if one.woken_at is not None and abs(now - one.woken_at) > WOKEN_MS]
         waiting = [(item, one) for item, one in places if item not in overdue]
-        return _View(unchanged, starts, waiting, overdue, free, free_at)
+        return _View(unchanged(keys.turn, turn), starts, waiting, overdue, free, free_at)
 
     async def _scan(self, prefix: bytes, limit: int) -> list[Item]:
         return [item async for item in self._kv.scan(prefix=prefix, limit=limit)] if limit else []
@@ -180,7 +190,7 @@ class StepLimits:
         """Wake a run for each free permit. If only time can free one, the first run in line must set its timer."""
         self._waking[step].clear()
         view = await self._look(StepKeys(step), limit)
-        await asyncio.gather(*(self._kv.txn([_unchanged(item)], [Delete(0, item.key)]) for item in view.overdue))
+        await asyncio.gather(*(delete_unchanged(self._kv, item) for item in view.overdue))
         front = view.line[: view.free or int(view.free_at is not None)]
         waking = (
             self._wake_one(step, item, needed=bool(view.free) or not place.first)
@@ -194,15 +204,9 @@ class StepLimits:
 
     async def _wake_one(self, step: str, place: Item, *, needed: bool) -> bool:
         """Returns False if the run has changed, or has left the line because it no longer waits."""
-        run_id = unescape(place.key.rpartition(b"/")[2])
-        data = (await self._kv.get(RunKeys(run_id).record) if run_id else None) or b""
-        run, now = try_decode(Run, data), now_ms(self._kv)
-        if run is None or not may_wait_for_step(run, step):
-            await self._kv.txn([_unchanged(place)], [Delete(0, place.key)])
+        stored, now = await find_readable(self._kv, last_id(place.key)), now_ms(self._kv)
+        if stored is None or not may_wait_for_step(stored.run, step):
+            await delete_unchanged(self._kv, place)
             return False
-        marked = Plan([_unchanged(place)], [TimedPut(0, place.key, encode(Place(woken_at=now)), PLACE_MS)])
-        return not needed or (await self._kv.txn(*marked | transitions.wake(Stored(run, data), now))).failed is None
-
-
-def _unchanged(item: Item) -> Compare:
-    return Compare(item.key, "mod_revision", "==", item.mod_revision)
+        marked = Plan([unchanged(place.key, place)], [TimedPut(0, place.key, encode(Place(woken_at=now)), PLACE_MS)])
+        return not needed or (await self._kv.txn(*marked | wake(stored, now))).failed is None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from kvstore.client import Client, Lease
 from kvstore.workflows.engine.journal import Journal
@@ -19,6 +19,8 @@ from kvstore.workflows.supervision.keeper import Keeper
 from kvstore.workflows.supervision.step_tasks import StepTasks
 from kvstore.workflows.supervision.step_threads import StepThreads
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
+
+T = TypeVar("T")
 
 THREADS_MIN = 32  # one run may have many parallel steps
 
@@ -75,6 +77,23 @@ class Supervisor:
             self._tasks.close()
         self.watchdog.close()
         self.threads.close()
+
+    def outside_task(self, function: Callable[[], T]) -> asyncio.Future[T]:
+        """Call a function that runs workflow code, which needs a thread without a current task."""
+        loop = asyncio.get_running_loop()
+        future = loop.create_future()
+
+        def call() -> None:
+            if rest := self.watchdog.rest():
+                loop.call_later(rest, call)
+            elif not future.cancelled():
+                try:
+                    future.set_result(function())
+                except Exception as error:
+                    future.set_exception(error)
+
+        loop.call_soon(call)
+        return future
 
     def watch(self, journal: Journal, step: str = "") -> Suspect:
         """Enter this around user code that runs on the event loop."""
