@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from collections import deque
 from contextlib import suppress
 from typing import Literal
 
@@ -14,6 +15,7 @@ from kvstore.workflows import (
     RunCancelled,
     RunConflict,
     RunNotFound,
+    RunPaused,
     Worker,
     Workflows,
     continue_as_new,
@@ -24,7 +26,7 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.engine import continuation
 from tests.workflows.driver import Driver, driven
-from tests.workflows.simulated import job, reach, simulated, work
+from tests.workflows.simulated import job, serve, simulated, work
 
 
 async def drain(read, **options):
@@ -173,29 +175,84 @@ async def test_a_refused_signal_or_input_starts_nothing(cluster, kv, runs):
         await runs.describe("a")
 
 
-def test_signals_race_with_finishing_cancellation_and_continuation():
-    async def user(cluster, runs, run_id, generations, cancels):
-        accepted = []
-        with suppress(RunConflict):
-            for number in range(30):
-                await runs.signal(run_id, "event", number, start=(session, [], generations))
-                accepted.append(number)
-                await asyncio.sleep(runs._kv.random.uniform(0.48, 0.53))
-                if cancels and number == 2:
-                    await runs.cancel(run_id)
+def sessions(kind):
+    """One release of `session`, whose signals must be of this kind."""
+
+    @workflow(name="session")
+    async def typed(read, generations):
+        with suppress(TimeoutError):
+            while True:
+                read.append(await wait_signal("event", timeout=0.5, type=kind))
+                if generations:
+                    await continue_as_new(read, generations - 1)
+        return await drain(read, type=kind)
+
+    return typed
+
+
+async def retried(runs, run_id):
+    """The older release pauses a run if it has to replay a signal that only the newer one could read."""
+    while True:
         try:
-            assert await runs.result(run_id) == accepted
-        except RunCancelled:
-            await reach(cluster, runs, run_id, "cancelled")
-            assert [one.value for one in (await runs.describe(run_id)).signals] == accepted
+            return await runs.result(run_id)
+        except RunPaused as paused:
+            if "although the run has consumed it" not in paused.error.message:
+                raise
+        await asyncio.sleep(1)
+        with suppress(RunConflict):
+            await runs.retry(run_id)
+
+
+async def race(runs, run_id, generations, cancels, mixed):
+    """Sends signals just as the run's waits time out. Only the newer release can read those that are text."""
+    accepted, random = [], runs._kv.random
+    with suppress(RunConflict):
+        for number in range(30):
+            value = str(number) if mixed and random.random() < 0.3 else number
+            await runs.signal(run_id, "event", value, signal_id=str(number), start=("session", [], generations))
+            accepted.append(value)
+            await asyncio.sleep(random.uniform(0.48, 0.53))
+            if cancels and number == 2:
+                await runs.cancel(run_id)
+    try:
+        read = await retried(runs, run_id)
+    except RunCancelled:
+        assert [one.value for one in (await runs.describe(run_id)).signals] == accepted
+        return
+    unread = [one for one in (await runs.describe(run_id)).signals if not one.consumed]
+    assert all(one.rejected and isinstance(one.value, str) for one in unread)
+    assert sorted([*read, *(one.value for one in unread)], key=int) == accepted
+    assert [one for one in read if type(one) is int] == [one for one in accepted if type(one) is int]
+
+
+def racing(mixed, kills):
+    async def deploy(cluster, random):
+        """Replaces one worker after the other, as a rollout and its rollback do."""
+        kinds = itertools.cycle([int, int | str] if mixed else [int])
+        workers = deque(cluster.spawn(serve, cluster, sessions(next(kinds))) for _ in range(2))
+        while kills:
+            await asyncio.sleep(random.uniform(1, 4))
+            await cluster.kill(workers.popleft())
+            workers.append(cluster.spawn(serve, cluster, sessions(next(kinds))))
 
     async def main(cluster):
-        async with cluster.client() as kv, Worker(kv, [session]), Worker(kv, [session]):
-            runs = Workflows(kv)
+        async with cluster.client(timeout=600) as kv:
+            deploying, runs = asyncio.create_task(deploy(cluster, kv.random)), Workflows(kv)
             kinds = [(0, False), (0, False), (2, False), (0, True)] * 8
-            await asyncio.gather(*(user(cluster, runs, f"run-{at}", *kind) for at, kind in enumerate(kinds)))
+            await asyncio.gather(*(race(runs, f"run-{at}", *kind, mixed) for at, kind in enumerate(kinds)))
+            deploying.cancel()
 
-    simulate(main, seeds=2, faults=False)
+    return main
+
+
+@pytest.mark.parametrize("mixed", [False, True])
+def test_signals_race_with_finishing_cancellation_and_continuation(mixed):
+    simulate(racing(mixed, kills=False), seeds=1, faults=False)
+
+
+@pytest.mark.slow
+def test_signals_race_with_a_rollout_while_the_cluster_fails():
+    simulate(racing(mixed=True, kills=True), seeds=3)
 
 
 @driven
