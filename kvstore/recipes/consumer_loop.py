@@ -25,7 +25,7 @@ from kvstore.client import Client
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
-from kvstore.recipes.django_connections import recycled_connections
+from kvstore.recipes.django_connections import recycled_connections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn, stop
@@ -233,6 +233,8 @@ class _Slots:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
+            if not self._threads:
+                repair_async_connections()
             return error
         return None
 

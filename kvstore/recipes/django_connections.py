@@ -5,12 +5,18 @@ Otherwise a connection that the database has dropped stays with its thread, and 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
+from weakref import WeakSet
+
+from kvstore.recipes.tasks import spawn
 
 log = logging.getLogger("kvstore.recipes")
+_repairing: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 @contextmanager
@@ -23,10 +29,33 @@ def recycled_connections() -> Iterator[None]:
         _close_old()
 
 
+def repair_async_connections() -> None:
+    """Call this on the event loop after async work has failed.
+
+    All tasks share one thread for Django's queries. So this closes only broken connections, and does not wait for it.
+    """
+    if _database() is not None and (loop := asyncio.get_running_loop()) not in _repairing:
+        _repairing.add(loop)
+        repair = sys.modules["asgiref.sync"].sync_to_async(_close_broken)
+        spawn(repair()).add_done_callback(lambda _: _repairing.discard(loop))
+
+
+def _database() -> Any:
+    module = sys.modules.get("django.db")
+    return (
+        module if hasattr(module, "close_old_connections") and sys.modules["django.conf"].settings.configured else None
+    )
+
+
 def _close_old() -> None:
-    close = getattr(sys.modules.get("django.db"), "close_old_connections", None)
-    if close is not None and sys.modules["django.conf"].settings.configured:
+    if (database := _database()) is not None:
         try:
-            close()
+            database.close_old_connections()
         except Exception as error:  # work that has succeeded must not be repeated for this
             log.warning("cannot close Django's old database connections: %r", error)
+
+
+def _close_broken() -> None:
+    for connection in _database().connections.all():
+        if connection.connection is not None and not connection.is_usable():
+            connection.close()

@@ -12,7 +12,8 @@ import pytest
 
 from kvstore.cli.server.worker_modules import load_hooks
 from kvstore.testing import ThreadedCluster
-from kvstore.workflows import RunFailed, Worker, step, workflow
+from kvstore.testing.polling import eventually
+from kvstore.workflows import RunFailed, Worker, step, wait_signal, workflow
 from tests.workflows.simulated import job, simulated
 
 TENANT = contextvars.ContextVar("tenant", default=None)
@@ -184,6 +185,83 @@ with SyncClient(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
 """
 
 
+DJANGO_ASYNC = """
+import asyncio, sys
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.db import connection
+from kvstore.client import Client
+from kvstore.recipes import Queue
+from kvstore.workflows import Worker, step, workflow
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[2]}})
+django.setup()
+
+@sync_to_async  # as the async methods of the ORM are
+def execute():
+    with connection.cursor() as cursor:
+        cursor.execute("select 1")
+    connection.connection.close()
+    connection.is_usable = lambda: False  # SQLite's backend never checks
+
+async def query(*_):
+    await execute()
+    handled.release()
+
+@workflow
+async def report():
+    await step(query, retries=1, backoff=0.01)()
+
+async def main():
+    async with Client(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
+        queue = Queue(kv, "async reports", max_attempts=2, backoff=0.01)
+        async with queue.consume(query), asyncio.timeout(60):
+            for _ in range(3):
+                await worker.runs.result(await worker.runs.start(report))
+                await queue.enqueue("a")
+                assert await handled.acquire() and await handled.acquire()
+
+handled = asyncio.Semaphore(0)
+asyncio.run(main())
+"""
+
+
 @pytest.mark.slow
-def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_path):
-    subprocess.run([sys.executable, "-c", DJANGO, cluster.endpoints[0], tmp_path / "app.db"], check=True)
+@pytest.mark.parametrize("program", [DJANGO, DJANGO_ASYNC], ids=["plain", "async"])
+def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_path, program):
+    subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
+
+
+def test_a_step_does_not_begin_after_its_hook_has_outlasted_the_attempt(cluster):
+    events, release = [], threading.Event()
+
+    @contextmanager
+    def around_step():
+        events.append("hook begins")
+        release.wait()
+        try:
+            yield
+        finally:
+            events.append("hook ends")
+
+    @step
+    def charge():
+        events.append("charge")
+
+    @workflow
+    async def hasty():
+        task = asyncio.ensure_future(charge())
+        await wait_signal("give up")
+        task.cancel()
+
+    with cluster.sync_client() as kv, Worker(kv, [hasty], around_step=around_step) as worker:
+        try:
+            run_id = worker.runs.start(hasty)
+            eventually(lambda: events)
+            worker.runs.signal(run_id, "give up")
+            worker.runs.result(run_id)
+        finally:
+            release.set()
+    eventually(lambda: "hook ends" in events)
+    assert events == ["hook begins", "hook ends"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -207,6 +208,28 @@ async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, r
     started = sorted(round(run.created_at) for run in await runs.list())
     assert [later - earlier for earlier, later in itertools.pairwise(started)] in ([30, 30], [30, 30, 30])
     assert metric(one, "cron_skipped_total") + metric(two, "cron_skipped_total") == 10 - len(started)
+
+
+@simulated
+async def test_a_schedule_skips_ticks_while_a_cancelled_descendant_is_stopping(cluster, kv, runs):
+    @workflow
+    async def slow():
+        compensate(work, 15)
+        await sleep(3600)
+
+    @workflow
+    async def impatient():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(slow(), 1)
+
+    @workflow(cron="*/10 * * * * *", overlap="skip")
+    async def report():
+        await impatient()
+
+    async with Worker(kv, [report, impatient, slow], shutdown_timeout=0):
+        await asyncio.sleep(60)
+    started = sorted(round(run.created_at) for run in await runs.list(name="report"))
+    assert {later - earlier for earlier, later in itertools.pairwise(started)} == {20}
 
 
 @simulated

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
-from kvstore.recipes.django_connections import recycled_connections
+from kvstore.recipes.django_connections import recycled_connections, repair_async_connections
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
@@ -186,6 +186,8 @@ class Attempt:
 
         def call() -> Any:
             self._journal.check_lease()  # another worker may have completed this step
+            if self._awaited is None:  # a hook held the thread up, and compensations may have run since
+                raise TimeoutError(f"the attempt ended before step {step.name!r} could begin")
             with Unforked():
                 return step.function(*first, *args, **kwargs)
 
@@ -249,6 +251,8 @@ class Attempt:
         return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
 
     def _failed(self, error: Exception) -> Entry:
+        if not self._step.threaded:
+            repair_async_connections()
         entry = self._after_failure(error)
         assert entry.error is not None
         tracing.fail(self._span, entry.error)
