@@ -1,7 +1,7 @@
 """The stored forms of a payload.
 
 A payload's body is MessagePack. Notes add what that format drops: the zones of datetimes, the names of classes,
-and private attributes.
+and the state of instances.
 A sealed payload is the output of the user's codec. Both forms begin with a byte that MessagePack never uses.
 
 Invariant: notes are stored beside the body (see `records` and `as_input`), so that 0.3.0 reads the body as it did.
@@ -26,15 +26,16 @@ _NOTED_INPUT = b"\x83\xa6$notes"  # a map of three entries, and its first key
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     classes: tuple[str, ...] = ()  # the names of the value's class and of its bases
-    unset: tuple[str, ...] = ()  # fields and private attributes of a pydantic model
+    unset: tuple[str, ...] = ()  # fields and private attributes that were not given a value
     offset: float | None = None  # of a datetime, in seconds
     zone: str = ""
-    # Since 0.5.0, for instances of classes with fields:
-    whole: bool = False  # the stored form is the finished instance, so a reader runs none of its validators
-    loose: tuple[str, ...] = ()  # fields whose values differ from their hints
-    attributes: bytes = b""  # a map of snapshots: what it holds beside its fields
-    remade: tuple[str, ...] = ()  # fields and attributes that only its class can make
-    rerun: tuple[str, ...] = ()  # fields that its hooks have given a class that cannot be stored
+    # Since 0.5.0:
+    setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
+    whole: bool = False  # the stored form is a finished instance, so a reader runs none of its validators
+    package: str = ""  # of its class, to tell that from the classes of libraries that have the same name
+    loose: tuple[str, ...] = ()  # fields whose values differ from their hints, and are read by their own notes
+    state: bytes = b""  # snapshots by name: the attributes and fields whose classes no hint describes
+    remade: tuple[str, ...] = ()  # the attributes and fields that only the instance's class can make again
     root: Note | None = None  # of the value inside a root model
 
 
@@ -86,21 +87,33 @@ def from_input(stored: bytes) -> bytes:
     return stored
 
 
-def notes_of(payload: bytes) -> list[Note]:
-    notes = split(payload)[1]
-    return msgpack.decode(notes, type=_Notes).distinct if notes else []
-
-
-def load(
-    payload: bytes, wrap: Callable[[Any, Note], Any] | None = None, *, offsets: bool = True, zones: bool = False
-) -> Any:
-    """Decode without a hint. `wrap` replaces each value whose class was noted. `zones` may read the zone database."""
+def unpack(payload: bytes) -> tuple[bytes, dict[int, Note]]:
+    """The body, and the notes by the places of their values."""
     body, packed = split(payload)
     if not packed:
-        return msgpack.decode(body)
-    stored, places = msgpack.decode(packed, type=_Notes), itertools.count()
+        return body, {}
+    stored = msgpack.decode(packed, type=_Notes)
     distinct = dict(enumerate(stored.distinct))
-    notes = dict(zip(itertools.accumulate(stored.gaps), map(distinct.get, stored.indexes), strict=True))
+    places = zip(itertools.accumulate(stored.gaps), stored.indexes, strict=True)
+    return body, {place: distinct[index] for place, index in places if index in distinct}
+
+
+def load(payload: bytes) -> Any:
+    return decode(*unpack(payload))
+
+
+def decode(
+    body: bytes,
+    notes: dict[int, Note],
+    wrap: Callable[[Any, Note], Any] | None = None,
+    *,
+    offsets: bool = True,
+    zones: bool = False,
+) -> Any:
+    """Decode without a hint. `wrap` replaces each value whose class was noted. `zones` may read the zone database."""
+    if not notes:
+        return msgpack.decode(body)
+    places = itertools.count()
 
     def visit(value: Any) -> Any:
         note = notes.get(next(places))

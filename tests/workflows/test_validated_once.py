@@ -5,6 +5,7 @@ import dataclasses
 import enum
 import functools
 import itertools
+import re
 import threading
 from dataclasses import dataclass, field
 from datetime import date
@@ -25,7 +26,7 @@ from kvstore.workflows import PayloadError, sleep, step, wait_signal, workflow
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.copies import copy_arguments
 from tests.workflows.driver import driven
-from tests.workflows.test_payload_values import routes, signature
+from tests.workflows.test_payload_values import from_json, routes, signature
 
 CALLS = itertools.count(1)
 
@@ -409,7 +410,14 @@ def test_private_attributes_and_extras_keep_their_classes(value):
 
 
 def test_an_extra_does_not_replace_a_field():
-    assert {one.name for one in routes(Notes(userName="a", name={"cents": 1}), Notes)} == {"a"}
+    arrived = routes(Notes(userName="a", name={"cents": 1}), Notes)
+    assert [(one.name, one.model_extra) for one in arrived] == [("a", {"name": Line(cents=1)})] * 4
+
+
+def test_such_an_extra_is_refused_if_it_cannot_be_stored():
+    kind = pydantic.create_model("Open", __config__={"extra": "allow"}, name=(str, pydantic.Field(alias="userName")))
+    with pytest.raises(PayloadError, match="named like a field"):
+        signature(kind).encode_arguments([kind(userName="a", name="x" * 100_000)])
 
 
 def test_a_step_gets_a_struct_as_the_workflow_had_it():
@@ -493,3 +501,201 @@ def test_what_hooks_make_of_fields_and_nested_instances_is_kept():
         assert (one.cents, one.counts["b"], one.groups["b"]) == (500, 0, [])
         assert (one.items[0].position, one.items[0].lock.locked(), one.items[0].cart is one) == (0, False, True)
     assert [one.cents for one in routes(Problem(5), Problem)] == [500] * 4
+
+
+class Filter(pydantic.BaseModel):
+    pattern: re.Pattern
+    others: list[re.Pattern[bytes]]
+    recent: collections.deque[Line] | None
+    anything: Any
+    _last: Any = None
+
+
+def test_a_pattern_keeps_its_flags_and_a_deque_its_maxlen():
+    pattern, recent = re.compile("a", re.IGNORECASE), collections.deque([Line(cents=1)], 2)
+    sent = Filter(pattern=pattern, others=[re.compile(b"\xff", re.DOTALL)], recent=recent, anything=[pattern, recent])
+    sent._last = collections.deque([pattern], 3)
+    for one in routes(sent, Filter):
+        assert one == sent
+        assert (one.recent.maxlen, one.anything[1].maxlen, one._last.maxlen) == (2, 2, 3)
+
+
+@pytest.mark.parametrize("define", [dataclass(init=False), attrs.define(init=False, slots=False)])
+def test_what_a_custom_init_sets_is_kept(define):
+    @define
+    class Stamped:
+        cents: int
+
+        def __init__(self, cents):
+            self.cents, self.stamp = cents * 100, next(CALLS)
+
+    @define
+    class Locked(Stamped):
+        def __init__(self, cents):
+            Stamped.__init__(self, cents)
+            self.lock = threading.Lock()
+
+    sent = Stamped(5)
+    assert [vars(one) for one in routes(sent, Stamped)] == [vars(sent)] * 4
+    assert next(CALLS) == sent.stamp + 1
+    sent = Locked(5)
+    assert {(one.cents, one.stamp, one.lock.locked()) for one in routes(sent, Locked)} == {(500, sent.stamp, False)}
+
+
+def test_an_attribute_in_a_slot_is_kept():
+    @dataclass
+    class Slotted:
+        __slots__ = ("cents", "stamp")
+        cents: int
+
+        def __post_init__(self):
+            self.stamp = next(CALLS)
+
+    sent = Slotted(5)
+    assert {one.stamp for one in routes(sent, Slotted)} == {sent.stamp}
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_cached_hash_is_computed_again(slots):
+    kind = attrs.make_class(
+        "Key", {"name": attrs.field(converter=str)}, frozen=True, unsafe_hash=True, cache_hash=True, slots=slots
+    )
+    object.__setattr__(sent := kind("a"), "_attrs_cached_hash", 1)  # as in another process
+    assert {hash(one) for one in routes(sent, kind)} == {hash(kind("a"))}
+
+
+def test_an_attrs_instance_that_0_4_stored_is_not_converted_again():
+    kind = attrs.make_class("Fee", {"cents": attrs.field(converter=to_cents)})
+    assert payload.decode(msgspec.msgpack.encode(kind(5)), kind).cents == 500
+
+
+@dataclass
+class Stock:
+    counts: dict[int, int]
+
+
+class Sizes(pydantic.BaseModel):
+    lines: dict[Size, Line] = pydantic.Field(alias="bySize")
+
+
+@pytest.mark.parametrize(
+    ("data", "hint", "expected"),
+    [
+        ({"1": "a"}, dict[int, str], {1: "a"}),
+        ({"1.5": {"true": 1}}, dict[float, dict[bool, int]], {1.5: {True: 1}}),
+        ({"1": {"2027-01-01": 1}}, dict[Size, dict[date, int]], {Size.SMALL: {date(2027, 1, 1): 1}}),
+        ({str(UUID(int=1)): {"2": 3}}, dict[UUID, dict[int, int]], {UUID(int=1): {2: 3}}),
+        ([{"1": 1}, {"1": 1}], tuple[dict[str, int], dict[int, int]], ({"1": 1}, {1: 1})),
+        ([None, {"counts": {"1": 2}}], list[Stock | None], [None, Stock({1: 2})]),
+        ({"1": {"cents": 5}}, dict[int, Line], {1: Line(cents=5)}),
+        ({"bySize": {"1": {"cents": 5}}}, Sizes, Sizes(bySize={1: {"cents": 5}})),
+        ({"1": 1}, dict[int, int] | dict[str, int], {"1": 1}),  # as 0.4.0 read it
+    ],
+)
+def test_the_keys_of_json_get_their_hinted_type(data, hint, expected):
+    assert repr(from_json(data, hint)) == repr(expected)
+
+
+@pytest.mark.parametrize("data", [{"a": 1}, {"1": "1"}, {"1": 1, "1.0": 2}, {"1": 1, "2": 2, "3": 3}])
+def test_json_with_such_keys_is_still_checked(data):
+    with pytest.raises(PayloadError, match="cannot be read"):
+        from_json(data, Annotated[dict[int, int], msgspec.Meta(max_length=2)])
+
+
+def version(family, name="Order", **defaults):
+    """A class whose code multiplies the field `cents`."""
+
+    def hook(self):
+        self.cents *= 100
+
+    body = {"__annotations__": dict.fromkeys(["cents", *defaults], int), **defaults}
+    if family == "model":
+        body["__annotations__"]["cents"] = after(int, to_cents)
+        return type(name, (pydantic.BaseModel,), body)
+    if family == "struct":
+        return type(name, (msgspec.Struct,), body | {"__post_init__": hook}, omit_defaults=True)
+    if family == "attrs":
+        return attrs.define(type(name, (), body | {"__attrs_post_init__": hook}))
+    return dataclass(type(name, (), body | {"__post_init__": hook}))
+
+
+FAMILIES = ["model", "dataclass", "attrs", "struct"]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_field_that_may_have_been_renamed_is_refused(family):
+    stored = payload.encode(version(family, tip=0, spare=0)(cents=5, tip=7))
+    with pytest.raises(PayloadError, match="lost the field `tip` and gained `gratuity`"):
+        payload.decode(stored, version(family, gratuity=0, spare=0) | None)
+    added = payload.decode(stored, version(family, tip=0, spare=0, fee=3))
+    assert (added.cents, added.tip, added.fee) == (500, 7, 3)
+    assert payload.decode(stored, version(family, spare=0)).cents == 500
+
+
+@pytest.mark.parametrize("extra", ["ignore", "allow"])
+def test_a_migration_moves_a_value_without_validating_it_again(extra):
+    class Order(pydantic.BaseModel, extra=extra):
+        total: after(int, to_cents) = 0
+        first: Line | None = None
+        fee: int = 3
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def migrate(cls, data):
+            return {{"cents": "total", "line": "first"}.get(key, key): one for key, one in data.items()}
+
+    old = pydantic.create_model("Order", cents=(after(int, to_cents), ...), line=(Line, ...))
+    received = payload.PLAIN.receive(payload.encode(old(cents=5, line={"cents": 1})), Order, "the order")
+    for one in (received.value, payload.decode(received.validated, Order)):
+        assert (one.total, one.first.cents, one.fee) == (500, 100, 3)
+
+
+def test_a_model_with_extras_may_gain_a_field():
+    old = pydantic.create_model("Order", __config__={"extra": "allow"})
+    new = pydantic.create_model("Order", __config__={"extra": "allow"}, fee=(int, 3))
+    assert payload.decode(payload.encode(old(gift=True)), new).model_dump() == {"fee": 3, "gift": True}
+
+
+@driven
+async def test_a_renamed_field_pauses_a_run_that_began_with_json(driver):
+    def deployed(kind):
+        @workflow
+        async def flow(order: kind):
+            await sleep(60)
+            return order.cents
+
+        return flow
+
+    old, new = deployed(version("model", tip=0)), deployed(version("model", gratuity=0))
+    run_id = await driver.start(old, {"cents": 5, "tip": 7})
+    await driver.execute(run_id, old, timers=False)
+    run = await driver.execute(run_id, new)
+    assert (run.status, "gained `gratuity`" in run.error.message) == ("paused", True)
+
+
+NAMESAKE = dataclass(type("Elder", (), {"__module__": "a_library"}))
+
+
+def stored_by_a_former_class(value):
+    """Only a library has a class of that name now."""
+    return payload.encode(value).replace(b"Older", NAMESAKE.__name__.encode())
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_an_instance_of_a_renamed_class_is_rebuilt(family):
+    sent, kind = version(family, "Older", tip=0)(cents=5), version(family, "Newer", tip=0)
+    received = payload.PLAIN.receive(stored_by_a_former_class([sent]), list[kind | None], "the orders")
+    assert [received.value[0].cents, payload.decode(received.validated, list[kind])[0].cents] == [500, 500]
+    assert payload.decode(payload.encode(sent), kind).cents == 50_000  # its class exists, so it is other data
+    assert payload.decode(stored_by_a_former_class(sent), version(family, "Newer", tip=0, fee=0)).cents == 50_000
+
+
+def test_a_renamed_class_is_found_within_models():
+    before = version("model", "Older")
+    old = pydantic.create_model("Holder", lines=(collections.deque[before], ...))
+    new = pydantic.create_model("Holder", lines=(collections.deque[Line], ...))
+    for sent in (old(lines=[{"cents": 5}]), {"lines": [before(cents=5)]}):
+        assert payload.decode(stored_by_a_former_class(sent), new).lines[0].cents == 500
+    root = type("Older", (pydantic.RootModel[after(int, to_cents)],), {})
+    renamed = type("Newer", (pydantic.RootModel[Annotated[int, "new", pydantic.AfterValidator(to_cents)]],), {})
+    assert payload.decode(stored_by_a_former_class(root(5)), renamed).root == 500

@@ -26,7 +26,7 @@ from uuid import UUID
 
 import msgspec
 
-from kvstore.workflows.values.hints import SCALARS
+from kvstore.workflows.values.hints import SCALARS, declares_fields, package_of
 from kvstore.workflows.values.unstored import Unstored
 
 _CONSTANTS = (
@@ -35,7 +35,6 @@ _CONSTANTS = (
     BaseException,  # deepcopy would call its constructor with the wrong arguments
 )
 _CONTAINERS = (list, tuple, dict, set, frozenset, deque, ChainMap, UserDict, UserList, types.SimpleNamespace)
-_DECLARATIONS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__", "__struct_fields__", "_fields")
 _RESOURCE_PACKAGES = frozenset({"asyncio", "_asyncio", "concurrent", "multiprocessing", "queue", "threading"})
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -56,11 +55,6 @@ def shared_under_rules_0(values: Iterable[Any]) -> bool:
     return any(_copy_under_rules_0(one) is one and _Copier([one]).copy(one) is not one for one in values)
 
 
-def declares_fields(kind: type) -> bool:
-    """Whether this is a dataclass, a named tuple, or a class of attrs, pydantic or msgspec."""
-    return any(hasattr(kind, name) for name in _DECLARATIONS)
-
-
 def _copy_under_rules_0(value: Any) -> Any:
     if isinstance(value, (list, dict, set, tuple, bytearray, msgspec.Struct)) or dataclasses.is_dataclass(value):
         with suppress(TypeError):
@@ -74,7 +68,7 @@ def _is_constant(kind: type) -> bool:
 
 def _is_row_state(kind: type) -> bool:
     """SQLAlchemy's state refers to its row. If a copy shared it, a session would insert the original instead."""
-    return (str(kind.__module__).partition(".")[0], kind.__name__) == ("sqlalchemy", "InstanceState")
+    return (package_of(kind), kind.__name__) == ("sqlalchemy", "InstanceState")
 
 
 def _is_resource(kind: type) -> bool:
@@ -83,7 +77,7 @@ def _is_resource(kind: type) -> bool:
         return False
     if any(hasattr(kind, name) for name in ("__enter__", "__aenter__", "__del__")):
         return True
-    return any(str(one.__module__).partition(".")[0] in _RESOURCE_PACKAGES for one in kind.__mro__)
+    return any(package_of(one) in _RESOURCE_PACKAGES for one in kind.__mro__)
 
 
 def _parts(value: Any) -> list[Any]:

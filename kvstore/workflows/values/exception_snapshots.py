@@ -16,7 +16,8 @@ import msgspec
 
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 from kvstore.workflows.values import snapshots
-from kvstore.workflows.values.snapshots import STAND_IN, find_class, package_of
+from kvstore.workflows.values.hints import package_of
+from kvstore.workflows.values.snapshots import STAND_IN, find_class
 from kvstore.workflows.values.unstored import Unstored, probing, refuse
 
 BUDGET_BYTES = 96 * 1024

@@ -18,7 +18,7 @@ import msgspec
 
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX, PAYLOAD_BYTES_MAX
 from kvstore.runs.records import Failure
-from kvstore.workflows.values import exception_snapshots
+from kvstore.workflows.values import exception_snapshots, hints
 from kvstore.workflows.values.exception_snapshots import Snapshot
 
 if TYPE_CHECKING:
@@ -78,14 +78,8 @@ def _is_complete(outline: _Stored, error: Exception) -> bool:
         outline.args is not None
         and exception_snapshots.cause_of(error) is None
         and all(name in outline.attributes and not name.startswith("__") for name in fields)
-        and _is_untyped([*outline.args, *fields.values()])
+        and hints.is_plain([*outline.args, *fields.values()])
     )
-
-
-def _is_untyped(value: Any) -> bool:
-    if type(value) in (list, dict):
-        return all(map(_is_untyped, value if type(value) is list else [*value, *value.values()]))
-    return type(value) in (type(None), bool, int, float, str, bytes)
 
 
 def _from_outline(stored: _Stored, failure: Failure) -> Exception:

@@ -26,6 +26,9 @@ STANDARD: dict[str, Any] = {  # the classes that a note may name without a hint
 }
 HOOKS = ("__post_init__", "__attrs_post_init__")
 _DECODED = (*SCALARS, list, dict)
+_CONTAINERS = (list, tuple, set, frozenset, dict)
+_DECLARATIONS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__", "__struct_fields__", "_fields")
+_UNIONS = (Union, types.UnionType)
 
 
 class Converter(Protocol):
@@ -64,14 +67,6 @@ def is_model(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__") and "pydantic" in sys.modules
 
 
-def is_base_model(kind: Any) -> bool:
-    return is_model(kind) and not dataclasses.is_dataclass(kind)
-
-
-def is_root_model(kind: Any) -> bool:
-    return bool(getattr(kind, "__pydantic_root_model__", False))
-
-
 def is_record(kind: Any) -> bool:
     return isinstance(kind, type) and (
         dataclasses.is_dataclass(kind)
@@ -81,27 +76,34 @@ def is_record(kind: Any) -> bool:
     )
 
 
-@functools.lru_cache(1024)
 def has_hooks(kind: Any) -> bool:
     """Whether creating an instance runs code that may change or refuse the fields."""
     checked = any(one.validator or one.converter for one in getattr(kind, "__attrs_attrs__", ()))
     return is_model(kind) or checked or any(hasattr(kind, hook) for hook in HOOKS)
 
 
+def has_own_init(kind: Any) -> bool:
+    """Whether a dataclass or attrs class is initialized by more than the code that its decorator has generated."""
+    code = getattr(kind.__init__, "__code__", None)
+    written = code is not None and not code.co_filename.startswith(("<string>", "<attrs"))
+    return written or hasattr(kind, "__attrs_pre_init__")
+
+
 @functools.lru_cache(1024)
 def is_active(kind: Any) -> bool:
     """Whether two instances that are made from the same data may differ."""
-    if has_hooks(kind):
+    if has_hooks(kind) or has_own_init(kind):
         return True
     if issubclass(kind, msgspec.Struct):
         declared = [getattr(one, "factory", None) for one in kind.__struct_defaults__]
     else:
-        declared = list(map(factory_of, getattr(kind, "__attrs_attrs__", None) or _dataclass_fields(kind)))
+        declared = list(map(factory_of, declared_fields(kind)))
     return any(one not in (None, list, dict, set) for one in declared)
 
 
-def _dataclass_fields(kind: Any) -> tuple[Any, ...]:
-    return dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+def declared_fields(kind: Any) -> tuple[Any, ...]:
+    """Of a dataclass or an attrs class."""
+    return dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else tuple(kind.__attrs_attrs__)
 
 
 def factory_of(field: Any) -> Any:
@@ -116,18 +118,27 @@ def is_abstract(kind: type) -> bool:
     return isinstance(kind, ABCMeta) or any(is_record(one) or is_abstract(one) for one in derived)
 
 
+def declares_fields(kind: type) -> bool:
+    """Whether this is a dataclass, a named tuple, or a class of attrs, pydantic or msgspec."""
+    return any(hasattr(kind, name) for name in _DECLARATIONS)
+
+
+def package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
 def has_fields(kind: Any) -> bool:
     named_tuple = isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
     return is_record(kind) or named_tuple or (isinstance(kind, type) and hasattr(kind, "__required_keys__"))
 
 
 def is_union(hint: Any) -> bool:
-    return get_origin(hint) in (Union, types.UnionType)
+    return get_origin(hint) in _UNIONS
 
 
 def bare(hint: Any) -> Any:
     """Without Annotated, NewType, aliases and the like."""
-    while True:
+    while not isinstance(hint, type):
         if get_origin(hint) in (Annotated, typing.Final, typing.Required, typing.NotRequired):
             hint = get_args(hint)[0]
         elif isinstance(hint, typing.NewType):
@@ -141,7 +152,8 @@ def bare(hint: Any) -> Any:
         elif type(alias := get_origin(hint)).__name__ == "TypeAliasType":
             hint = _substitute(alias.__value__, dict(zip(alias.__type_params__, get_args(hint), strict=False)))
         else:
-            return hint
+            break
+    return hint
 
 
 def class_of(hint: Any) -> Any:
@@ -151,19 +163,11 @@ def class_of(hint: Any) -> Any:
 
 @functools.lru_cache(1024)
 def field_names(kind: Any) -> tuple[str, ...]:
-    if dataclasses.is_dataclass(kind):
-        return tuple(field.name for field in dataclasses.fields(kind))
+    if dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in declared_fields(kind))
     if is_model(kind):
         return tuple(kind.model_fields)
-    if hasattr(kind, "__attrs_attrs__"):
-        return tuple(field.name for field in kind.__attrs_attrs__)
     return tuple(getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", None) or kind.__annotations__)
-
-
-def stored_names(kind: Any) -> dict[str, str]:
-    """The key of each field in a stored map."""
-    names = field_names(kind)
-    return dict(zip(names, getattr(kind, "__struct_encode_fields__", names), strict=True))
 
 
 @functools.lru_cache(1024)
@@ -194,13 +198,15 @@ def extras(kind: Any) -> Any:
 def within(kind: Any) -> dict[str, Any]:
     """The hints of the classes with fields that a model's fields mention, at any depth, by name."""
     found: dict[str, Any] = {}
-    pending = [*fields(kind).values(), extras(kind)]
-    while pending:
+    reached = [*fields(kind).values(), extras(kind)]
+    for outer in reached:
         with suppress(NameError):
-            for name, hint in shape(pending.pop()).named.items():
+            for name, hint in shape(outer).named.items():
                 if name not in found and is_record(class_of(hint)):
                     found[name] = hint
-                    pending += fields(hint).values()
+                    reached += fields(hint).values()
+                elif needs_converter(class_of(hint)):  # `shape` does not look inside it, as for a deque
+                    reached += [one for one in get_args(hint) if one not in reached]
     return found
 
 
@@ -214,7 +220,7 @@ def is_plain(value: Any) -> bool:
 def is_named(value: Any, hint: Any) -> bool:
     """Whether all classes in the value are standard, or mentioned by the hint."""
     kind = type(value)
-    if kind in (list, tuple, set, frozenset, dict):
+    if kind in _CONTAINERS:
         return all(is_named(one, hint) for one in (value.items() if kind is dict else value))
     return (
         kind in SCALARS or kind in STANDARD.values() or any(base.__name__ in shape(hint).named for base in _bases(kind))
@@ -228,11 +234,13 @@ def _bases(kind: type) -> tuple[type, ...]:
 
 def fits(value: Any, hint: Any) -> bool:
     """Whether the value has the classes that the hint names, so that reading it by the hint does not change it."""
-    if type(value) is hint and hint not in (list, tuple, set, frozenset, dict):
+    if type(value) is hint and hint not in _CONTAINERS:
         return True
     kind, arguments = class_of(hint := bare(hint)), get_args(hint)
-    if is_union(hint):
+    if kind in _UNIONS:
         return any(fits(value, one) for one in arguments)
+    if type(value) is kind and kind in _CONTAINERS:
+        return _items_fit(value, arguments)
     if kind is typing.Literal:
         return any(type(one) is type(value) and one == value for one in arguments)
     if hint is Any or not isinstance(kind, type):  # such as the reference in a recursive alias
@@ -246,14 +254,16 @@ def fits(value: Any, hint: Any) -> bool:
         return kind in own.__mro__
     if needs_converter(kind) and not _describes_plain_values(kind):  # `IPvAnyAddress` stands for other classes
         return kind in own.__mro__ or needs_converter(own)
-    if own is not kind:
-        return False
-    if kind is dict:
+    return own is kind
+
+
+def _items_fit(value: Any, arguments: tuple[Any, ...]) -> bool:
+    if type(value) is dict:
         key_hint, item_hint = arguments or (Any, Any)
         return all(fits(key, key_hint) and fits(one, item_hint) for key, one in value.items())
-    if kind is tuple and arguments and arguments[-1] is not Ellipsis:
+    if type(value) is tuple and arguments and arguments[-1] is not Ellipsis:
         return len(value) == len(arguments) and all(map(fits, value, arguments))
-    return kind not in (list, tuple, set, frozenset) or all(fits(one, (*arguments, Any)[0]) for one in value)
+    return all(fits(one, arguments[0] if arguments else Any) for one in value)
 
 
 def _substitute(hint: Any, given: dict[Any, Any]) -> Any:

@@ -8,91 +8,146 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from kvstore.workflows.values import hints, snapshots
-from kvstore.workflows.values.unstored import Unstored
 
-SAME_AS = "same as"  # the key of a map that stands for a field's own container. A snapshot is never a map
-ATTRIBUTE_PACKAGES = frozenset({"collections"})  # whose classes count as data in a private attribute
-
-
-def fields_of(record: Any) -> dict[str, Any]:
-    kind: Any = type(record)
-    values = ((name, getattr(record, name, msgspec.UNSET)) for name in hints.field_names(kind))
-    return {name: value for name, value in values if value is not msgspec.UNSET}
+STATE_PACKAGES = frozenset({"collections"})  # whose classes count as data in an instance's state
+SAME_AS = "same as"  # in the state, the key of a map that stands for a field's own container. No snapshot is a map
+EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fields
+_CACHED_HASH = "_attrs_cached_hash"  # differs between processes
 
 
-def attributes_of(record: Any) -> dict[str, Any]:
-    """What the instance holds beside its fields, except for cached properties."""
-    kind: Any = type(record)
-    held = getattr(record, "__dict__", {}) | (getattr(record, "__pydantic_private__", None) or {})
-    names = held.keys() - hints.field_names(kind)
-    return {
-        name: held[name]
-        for name in sorted(names)
-        if not name.startswith("__")
-        and not isinstance(inspect.getattr_static(kind, name, None), functools.cached_property)
-    }
+class Plan:
+    """What the reader and the writer need to know about a class with fields."""
 
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self.package = hints.package_of(kind)
+        names = hints.field_names(kind)
+        self.keys = dict(zip(names, getattr(kind, "__struct_encode_fields__", names), strict=True))  # in a stored map
+        self.struct = getattr(kind, "__struct_config__", None)
+        self.tag = {} if self.struct is None or self.struct.tag is None else {self.struct.tag_field: self.struct.tag}
+        self.model = hints.is_model(kind)
+        self.base_model = self.model and not dataclasses.is_dataclass(kind)
+        self.root = bool(getattr(kind, "__pydantic_root_model__", False))
+        self.private = frozenset(getattr(kind, "__private_attributes__", ()))
+        self.allows_extras = self.base_model and kind.model_config.get("extra") == "allow"
+        self.has_code = hints.has_hooks(kind) or hints.has_own_init(kind)
+        self._caches_hash = _CACHED_HASH in getattr(getattr(kind.__hash__, "__code__", None), "co_names", ())
 
-def read_attributes(data: bytes, found: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
-    """The stored attributes, and the names of those whose classes this process does not have."""
-    stored = msgspec.msgpack.decode(data) if data else {}
-    read = snapshots.Reader(ATTRIBUTE_PACKAGES).read
-    values = {
-        name: found.get(one[SAME_AS], Unstored(name)) if isinstance(one, dict) else read(one)
-        for name, one in stored.items()
-    }
-    missing = {name for name, one in values.items() if type(one) is Unstored}
-    return {name: one for name, one in values.items() if name not in missing}, missing
+    def fields_of(self, record: Any) -> dict[str, Any]:
+        """Those that are stored."""
+        values = {name: one for name in self.keys if (one := getattr(record, name, msgspec.UNSET)) is not msgspec.UNSET}
+        if self.struct and self.struct.omit_defaults and not self.struct.array_like:
+            for field in msgspec.structs.fields(record):
+                value = values.get(field.name)
+                if value is field.default or (type(value) is field.default_factory in (list, dict, set) and not value):
+                    values.pop(field.name, None)
+        return values
 
+    def attributes_of(self, record: Any) -> dict[str, Any]:
+        """What the instance holds beside its fields, except for caches, which attrs keeps in slots."""
+        slotted = not self.model and dataclasses.is_dataclass(self.kind)
+        held = snapshots.fields_of(record) if slotted else getattr(record, "__dict__", {})
+        if self.private:
+            held = held | record.__pydantic_private__
+        return {
+            name: held[name]
+            for name in sorted(held.keys() - self.keys.keys())
+            if not name.startswith(("__", _CACHED_HASH))
+            and not isinstance(inspect.getattr_static(self.kind, name, None), functools.cached_property)
+        }
 
-def former_names(kind: Any, name: str) -> list[str]:
-    """The aliases of a model's field, under which an earlier version of the class may have stored it."""
-    field = kind.model_fields[name] if hints.is_base_model(kind) else None
-    alias = getattr(field, "validation_alias", None)
-    return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str) and one not in kind.model_fields]
+    def layout(self, values: dict[str, Any]) -> Any:
+        """The same as msgspec's encoder gives."""
+        if self.struct is None:
+            return values
+        if self.struct.array_like:
+            return [*self.tag.values(), *values.values()]
+        return self.tag | {self.keys[name]: value for name, value in values.items()}
 
+    def aliases(self, name: str) -> list[str]:
+        """The keys under which an earlier version of a model may have stored the field."""
+        alias = self.kind.model_fields[name].validation_alias if self.base_model else None
+        return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str) and one not in self.keys]
 
-def blank(kind: Any) -> Any:
-    """An instance that no code of its class has seen."""
-    record = snapshots.native_base(kind).__new__(kind)
-    if hints.is_base_model(kind):
-        object.__setattr__(record, "__pydantic_fields_set__", set())
-        if kind.__private_attributes__ or not hints.is_root_model(kind):
-            object.__setattr__(record, "__pydantic_private__", {} if kind.__private_attributes__ else None)
-    return record
+    def migrate(self, data: dict[str, Any]) -> Any:
+        """What a model's `mode="before"` validators make of the data. Its other validators do not run."""
+        declared = self.kind.__pydantic_decorators__.model_validators.values() if self.base_model else ()
+        steps = [sys.modules["pydantic"].BeforeValidator(one.func) for one in declared if one.info.mode == "before"]
+        return validate(data, Annotated[dict, *steps]) if steps else data
 
+    def blank(self) -> Any:
+        """An instance that no code of its class has seen. A struct cannot be made in this way."""
+        record = snapshots.native_base(self.kind).__new__(self.kind)
+        if self.base_model and (self.private or not self.root):
+            object.__setattr__(record, "__pydantic_private__", {} if self.private else None)
+        if self._caches_hash:
+            object.__setattr__(record, _CACHED_HASH, None)
+        return record
 
-def fill(record: Any, values: dict[str, Any]) -> Any:
-    """Set fields and attributes, without running any code of the class."""
-    kind: Any = type(record)
-    for name, value in values.items():
-        if isinstance(record, msgspec.Struct):
-            msgspec.structs.force_setattr(record, name, value)
-        elif not hints.is_base_model(kind):
-            object.__setattr__(record, name, value)
-        else:
-            (record.__pydantic_private__ if name in kind.__private_attributes__ else vars(record))[name] = value
-    return record
+    def fill(self, record: Any, values: dict[str, Any]) -> Any:
+        """Set fields and attributes, without running the hooks of the class."""
+        for name, value in values.items():
+            if self.base_model:
+                (record.__pydantic_private__ if name in self.private else vars(record))[name] = value
+            elif self.struct:
+                msgspec.structs.force_setattr(record, name, value)
+            else:
+                object.__setattr__(record, name, value)
+        return record
 
-
-def defaults(kind: Any, found: dict[str, Any]) -> dict[str, Any]:
-    """The fields that `found` lacks. This runs their factories. Raises ValueError if one is required."""
-    missing = [name for name in hints.field_names(kind) if name not in found]
-    if not missing:
-        return {}
-    if hints.is_base_model(kind) or issubclass(kind, msgspec.Struct):
+    def with_defaults(self, found: dict[str, Any]) -> dict[str, Any]:
+        """This runs the factories of the fields that `found` lacks. Raises ValueError if one is required."""
+        if len(found) == len(self.keys):
+            return found
         with preserving(found):
-            whole = fields_of(construct(kind, found))
-    else:
-        whole = fields_of(_assemble(kind, found))
-    if absent := [name for name in missing if name not in whole and hints.is_base_model(kind)]:
-        raise ValueError(f"Object missing required field `{absent[0]}`")
-    return {name: whole[name] for name in missing if name in whole}
+            record = self.construct(found) if self.base_model or self.struct else self._assemble(found)
+        if absent := [name for name in self.keys if not hasattr(record, name)]:
+            raise ValueError(f"Object missing required field `{absent[0]}`")
+        return {name: found[name] if name in found else getattr(record, name) for name in self.keys}
+
+    def construct(self, found: dict[str, Any]) -> Any:
+        """Run the hooks that follow `__init__`, which may itself convert its arguments, and no model's validators."""
+        if self.base_model:
+            return self.kind.model_construct(**found)
+        if self.struct:
+            return self.kind(**found)
+        record = self._assemble(found)
+        if hasattr(self.kind, "__attrs_attrs__"):
+            sys.modules["attr"].validate(record)
+        for hook in hints.HOOKS:
+            getattr(record, hook, lambda: None)()
+        return record
+
+    def remake(self, found: dict[str, Any]) -> Any:
+        """A new instance, for the sake of what only its class can give it. Its other fields are not to be trusted."""
+        with suppress(Exception):  # validators and `__init__` need not accept their own output
+            if self.model:
+                return validate(found["root"] if self.root else found, self.kind)
+            if hints.has_own_init(self.kind):
+                return self.kind(**found)
+        return self.construct(found)
+
+    def _assemble(self, found: dict[str, Any]) -> Any:
+        record = self.blank()
+        for field in hints.declared_fields(self.kind):
+            if field.name in found:
+                value = found[field.name]
+            elif (factory := hints.factory_of(field)) is not None:
+                value = factory(record) if getattr(field.default, "takes_self", False) else factory()
+            else:
+                value = getattr(field.default, "default", field.default) if self.model else field.default
+                if value is dataclasses.MISSING or repr(value) in ("NOTHING", "PydanticUndefined"):
+                    raise ValueError(f"Object missing required field `{field.name}`")
+            object.__setattr__(record, field.name, value)
+        return record
+
+
+plan_of: Callable[[Any], Plan] = functools.lru_cache(1024)(Plan)
 
 
 @contextmanager
@@ -103,43 +158,6 @@ def preserving(found: dict[str, Any]) -> Iterator[None]:
     for container, contents in saved:
         container.clear()
         (container.extend if type(container) is list else container.update)(contents)
-
-
-def construct(kind: Any, found: dict[str, Any]) -> Any:
-    """Run the hooks that follow `__init__`, which may itself convert its arguments. A model's validators do not run."""
-    if hints.is_base_model(kind):
-        return kind.model_construct(**found)
-    if issubclass(kind, msgspec.Struct):
-        return kind(**found)
-    record = _assemble(kind, found)
-    if hasattr(kind, "__attrs_attrs__"):
-        sys.modules["attr"].validate(record)
-    for hook in hints.HOOKS:
-        getattr(record, hook, lambda: None)()
-    return record
-
-
-def remake(kind: Any, found: dict[str, Any]) -> Any:
-    """A new instance, for the sake of the attributes that its class gives it. Its fields are not to be trusted."""
-    if hints.is_model(kind):
-        with suppress(Exception):  # validators need not accept their own output
-            return validate(found["root"] if hints.is_root_model(kind) else found, kind)
-    return construct(kind, found)
-
-
-def _assemble(kind: Any, found: dict[str, Any]) -> Any:
-    record = snapshots.native_base(kind).__new__(kind)
-    for field in getattr(kind, "__attrs_attrs__", None) or dataclasses.fields(kind):
-        if field.name in found:
-            value = found[field.name]
-        elif (factory := hints.factory_of(field)) is not None:
-            value = factory(record) if getattr(field.default, "takes_self", False) else factory()
-        else:
-            value = getattr(field.default, "default", field.default) if hints.is_model(kind) else field.default
-            if value is dataclasses.MISSING or repr(value) in ("NOTHING", "PydanticUndefined"):
-                raise ValueError(f"Object missing required field `{field.name}`")
-        object.__setattr__(record, field.name, value)
-    return record
 
 
 @functools.lru_cache(1024)

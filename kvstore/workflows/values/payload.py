@@ -2,8 +2,8 @@
 
 Plain values take one call of msgspec in each direction. Only the others pass through writer and reader.
 
-Invariant: stored bytes never select a class of the application; only the reader's type hints do. Private attributes
-           have no hints, and may select loaded classes that hold data: see snapshots.
+Invariant: stored bytes never select a class of the application; only the reader's type hints do. An instance's
+           other state has no hints, and may select loaded classes that hold data: see snapshots.
 Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
 """
 
@@ -33,7 +33,7 @@ from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
 from kvstore.workflows.values import hints
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
-from kvstore.workflows.values.reader import Noted, Reader, unwrap
+from kvstore.workflows.values.reader import Noted, Reader, Renamed, unwrap, with_typed_keys
 from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
@@ -164,23 +164,38 @@ class Payloads:
     def read(self, data: bytes | Node, hint: Any, what: str) -> tuple[Any, bool]:
         """As `decode`, without the codec. Also returns whether validators or default factories may have run."""
         try:
-            if not isinstance(data, Node):
-                if not self.rules:
-                    with suppress(*_ERRORS):  # whatever 0.3.0 could read stays the same
-                        return msgspec.msgpack.decode(envelope.split(data)[0], type=hint), False
-                if not data.startswith(envelope.NOTED) and (shape := hints.shape(hint)).native:
-                    return msgspec.msgpack.decode(data, type=hint), shape.active
-                data = self.load(data)
-            reader = Reader(self.converter, whole=data.whole)
-            return reader.read(data.value, hint), reader.validated
+            try:
+                return self._read(data, hint)
+            except Exception:
+                # Only data that is otherwise refused gets other keys, so no run sees a value change.
+                node = data if isinstance(data, Node) else self.load(data)
+                if not self.rules or (typed := with_typed_keys(node.value, hint)) == node.value:
+                    raise
+                return self._read(Node(typed, node.whole), hint)
         except Exception as error:  # from validators and the converter, too
-            raise PayloadError(f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}") from None
+            problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}"
+            if isinstance(error, Renamed) and (run := _calling_run()) is not None:
+                run.refuse(f"{problem}. Then retry the run")  # it must not fall back on the data that was sent
+            raise PayloadError(problem) from None
+
+    def _read(self, data: bytes | Node, hint: Any) -> tuple[Any, bool]:
+        if not isinstance(data, Node):
+            if not self.rules:
+                with suppress(*_ERRORS):  # whatever 0.3.0 could read stays the same
+                    return msgspec.msgpack.decode(envelope.split(data)[0], type=hint), False
+            if not data.startswith(envelope.NOTED) and (shape := hints.shape(hint)).native:
+                return msgspec.msgpack.decode(data, type=hint), shape.active
+            data = self.load(data)
+        reader = Reader(self.converter, whole=data.whole)
+        return reader.read(data.value, hint), reader.validated
 
     def load(self, data: bytes) -> Node:
-        notes = envelope.notes_of(data) if self.rules else []
-        if any(note.offset is not None for note in notes) and (run := _calling_run()) is not None:
+        body, notes = envelope.unpack(data)
+        heeded = list(notes.values()) if self.rules else []
+        if any(note.offset is not None for note in heeded) and (run := _calling_run()) is not None:
             run.require_rules("a datetime has kept its offset")
-        return Node(envelope.load(data, Noted, offsets=self.rules, zones=True), any(note.whole for note in notes))
+        value = envelope.decode(body, notes, Noted, offsets=self.rules, zones=True)
+        return Node(value, any(note.whole for note in heeded))
 
     def check(self, hint: Any, what: str) -> None:
         """Raises PayloadError if values of this type cannot arrive. Runs of 0.3.0 only find out if they have to."""

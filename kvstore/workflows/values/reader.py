@@ -8,18 +8,24 @@ Invariant: a stored class name only chooses among the classes that the hint list
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
-from collections import abc
+import itertools
+import re
+from collections import abc, deque
 from contextlib import suppress
 from typing import Any, get_args
 
 import msgspec
 
 from kvstore.runs.envelope import Note
-from kvstore.workflows.values import hints, instances
+from kvstore.workflows.values import hints, instances, snapshots
 from kvstore.workflows.values.hints import Converter
+from kvstore.workflows.values.instances import Plan, plan_of
+from kvstore.workflows.values.unstored import Unstored
 
 TYPE_KEY = "$type"  # in JSON input: the name of a union's member
+_NO_NOTE = Note()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -32,20 +38,31 @@ def unwrap(node: Any) -> Any:
     return node.value if isinstance(node, Noted) else node
 
 
+def _note(node: Any) -> Note:
+    return node.note if isinstance(node, Noted) else _NO_NOTE
+
+
 class _LosesFields(ValueError):
-    """Reading a subclass by the hint of its base would drop data."""
+    """Reading the instance by this hint would drop data."""
+
+
+class Renamed(_LosesFields):
+    """The class has both lost and gained fields since the instance was stored."""
 
 
 class Reader:
     """`whole` is whether the payload has instances that were stored whole."""
 
     def __init__(self, converter: Converter | None, *, whole: bool) -> None:
-        self.validated = False  # hooks, validators or default factories may have run
+        self.validated = False  # another reading may give another value, for example because validators have run
         self._converter = converter
         self._whole = whole
-        self._enclosing: list[Any] = []  # the classes that are being rebuilt
+        self._enclosing: list[Plan] = []  # of the instances that are being rebuilt
+        self._packages: dict[str, set[str]] = {}  # those that have loaded a class, by its name
 
     def read(self, node: Any, hint: Any) -> Any:
+        if type(node) is hint and hint in hints.SCALARS:
+            return node
         shape = hints.shape(hint)
         if shape.native and not (self._whole and shape.records and (shape.active or self._enclosing)):
             self.validated |= shape.active
@@ -57,21 +74,26 @@ class Reader:
             return self._choose(node, get_args(hint))
         if hints.has_fields(kind):
             return self._record(node, hint)
-        in_model = any(map(hints.is_model, self._enclosing))  # pydantic reads the classes that nothing else knows
+        in_model = any(plan.model for plan in self._enclosing)  # pydantic reads the classes that nothing else knows
         if shape.problem and not in_model:
             raise TypeError(shape.problem)
         if kind not in shape.foreign and not shape.problem:
             return self._collection(value, kind, get_args(hint))
         if self._converter is not None and self._converter.handles(kind):
             return self._converter.decode(kind, _strip(node))
-        if in_model:
-            return instances.validate(self._as_stored(value, tuple.__class_getitem__(get_args(hint))), hint)
-        raise TypeError(f"{kind.__name__} needs a converter")
+        if not in_model:
+            raise TypeError(f"{kind.__name__} needs a converter")
+        value, setting = self._as_stored(value, tuple.__class_getitem__(get_args(hint))), _note(node).setting
+        if setting is not None:
+            value = deque(value, setting) if isinstance(value, list) else re.compile(value, setting)
+        return instances.validate(value, hint)
 
-    def _as_stored(self, node: Any, hint: Any = Any) -> Any:
+    def _as_stored(self, node: Any, hint: Any) -> Any:
         """The value with the classes that it had, as far as they are standard or the hint mentions them."""
-        value, name = unwrap(node), node.note.classes[0] if isinstance(node, Noted) else ""
-        kind = hints.STANDARD.get(name) or hints.shape(hint).named.get(name)
+        value, kind = unwrap(node), None
+        if isinstance(node, Noted):
+            name, named = node.note.classes[0], hints.shape(hint).named
+            kind = hints.STANDARD.get(name) or named.get(name) or self._hint_among(named, node)
         if kind is not None and kind not in (tuple, set, frozenset):
             return self.read(node, kind)
         if isinstance(value, dict):
@@ -95,103 +117,133 @@ class Reader:
         return build(self.read(one, arguments[0]) for one in value)
 
     def _record(self, node: Any, hint: Any) -> Any:
-        kind = hints.class_of(hint)
-        note = node.note if isinstance(node, Noted) and _is_instance(node.note, kind) else None
-        if not hints.is_root_model(kind):
-            _check_subclass(node, (kind,))
-        if note and note.whole:
-            return self._rebuild(node, hint)
-        if hints.is_model(kind):
-            if note and not _revalidated_by_0_4(kind):
+        plan, note = plan_of(hints.class_of(hint)), _note(node)
+        if not plan.root:
+            _check_subclass(node, (plan.kind,))
+        if note.whole and (_is_instance(note, plan.kind) or self._was_renamed(node, plan)):
+            return self._rebuild(node, hint, plan)
+        if plan.model:
+            if plan.kind.__name__ in note.classes and not _revalidated_by_0_4(plan):
                 with suppress(Exception):
-                    return self._rebuild(node, hint)
+                    return self._rebuild(node, hint, plan)
             self.validated = True
-            return instances.validate(self._unvalidated(unwrap(node), kind), hint)
-        found = self._fields(unwrap(node), hint, Note())
-        if hints.is_record(kind):
-            self.validated |= hints.is_active(kind)
-            return instances.construct(kind, found)
-        if missing := sorted(getattr(kind, "__required_keys__", set()) - found.keys()):
+            return instances.validate(self._unvalidated(unwrap(node), plan.kind), hint)
+        found = self._fields(_by_field(node, plan)[0], hint, plan, _NO_NOTE)[0]
+        if hints.is_record(plan.kind):
+            self.validated |= hints.is_active(plan.kind)
+            return plan.construct(found)
+        if missing := sorted(getattr(plan.kind, "__required_keys__", set()) - found.keys()):
             raise ValueError(f"Object missing required field `{missing[0]}`")
-        return kind(**found)
+        return plan.kind(**found)
+
+    def _was_renamed(self, node: Noted, plan: Plan) -> bool:
+        """Whether the instance has the fields of this class, and the application no longer has its own class."""
+        if not hints.is_record(plan.kind) or plan.root != (node.note.root is not None):
+            return False
+        try:
+            stored, others = _by_field(node, plan)
+        except (TypeError, ValueError):
+            return False
+        if (others and not plan.allows_extras) or _gained(stored, plan, node.note):
+            return False
+        if (name := node.note.classes[0]) not in self._packages:
+            namesakes = (one for one in snapshots.subclasses(object) if one.__name__ == name)
+            self._packages[name] = {hints.package_of(one) for one in namesakes}
+        renamed = self._packages[name].isdisjoint((node.note.package, plan.package))
+        self.validated |= renamed  # another worker may have loaded other classes
+        return renamed
+
+    def _hint_among(self, named: dict[str, Any], node: Any) -> Any:
+        """The hint for an instance that was stored whole, or None."""
+        if not _note(node).whole:
+            return None
+        if listed := [named[name] for name in node.note.classes if name in named]:
+            return listed[0]
+        records = [one for one in named.values() if hints.is_record(hints.class_of(one))]
+        renamed = [one for one in records if self._was_renamed(node, plan_of(hints.class_of(one)))]
+        return renamed[0] if len(renamed) == 1 else None
 
     def _unvalidated(self, node: Any, model: Any) -> Any:
         """Data for the model to validate. The instances within it are rebuilt, so that pydantic leaves them alone."""
-        if isinstance(node, Noted) and node.note.whole:
-            known = hints.within(model)
-            if (hint := next(filter(None, map(known.get, node.note.classes)), None)) is not None:
-                return self.read(node, hint)
+        if isinstance(node, Noted) and (hint := self._hint_among(hints.within(model), node)) is not None:
+            return self.read(node, hint)
         if isinstance(value := unwrap(node), dict):
             return {_strip(key): self._unvalidated(one, model) for key, one in value.items()}
         return [self._unvalidated(one, model) for one in value] if isinstance(value, list) else value
 
-    def _rebuild(self, node: Noted, hint: Any) -> Any:
-        kind, value, note = hints.class_of(hint), node.value, node.note
-        if hints.is_root_model(kind):
-            value = {"root": Noted(value, note.root) if note.root and note.root.classes else value}
-        unread: list[str] = []
-        self._enclosing.append(kind)
+    def _rebuild(self, node: Noted, hint: Any, plan: Plan) -> Any:
+        note, (stored, others) = node.note, _by_field(node, plan)
+        if gained := _gained(stored, plan, note):
+            self.validated = True
+            if others and note.whole:
+                _migrate(stored, others, gained, plan)
+        self._enclosing.append(plan)
         try:
-            found = self._fields(value, hint, note, unread if hints.is_model(kind) and note.whole else None)
+            found, unread = self._fields(stored, hint, plan, note)
         finally:
             self._enclosing.pop()
-        if unread:  # only the model itself can read these fields, or tell what is wrong with them
+        if unread:
             made = instances.validate(_strip(node), hint)
             found |= {name: getattr(made, name) for name in unread}
-        attributes, unreadable = instances.read_attributes(note.attributes, found)
-        added = instances.defaults(kind, found)  # the class has gained fields, or the struct omits defaults
-        self.validated |= bool(added) and not (
-            issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults
-        )
-        given, found = found.keys() - note.unset, found | added
-        gained = getattr(kind, "__private_attributes__", {}).keys() - attributes.keys() - {*note.remade, *note.unset}
-        self.validated |= bool(gained or unreadable)
-        if gained or unreadable or note.rerun or set(note.remade) - found.keys():
+        state, remade = self._state(note, plan, found)
+        extras = state.pop(instances.EXTRAS, {})
+        given, found = found.keys() - note.unset, plan.with_defaults(found)
+        if remade := remade.difference(unread):
             with instances.preserving(found):
-                record = instances.remake(kind, found)
-            found |= {name: getattr(record, name) for name in (*note.rerun, *unreadable) if name in found}
-        elif issubclass(kind, msgspec.Struct) or (not note.whole and hints.is_base_model(kind)):
+                record = plan.remake(found)
+            found |= {name: getattr(record, name) for name in remade & found.keys()}
+        elif plan.struct or (plan.base_model and not note.whole):
             with instances.preserving(found):
-                record = instances.construct(kind, found)
+                record = plan.construct(found)
         else:
-            record = instances.blank(kind)
-        if hints.is_base_model(kind):
-            allowed = kind.model_config.get("extra") == "allow"
-            extra = {
-                key: self._as_stored(one, hints.extras(kind))
-                for key, one in value.items()
-                if allowed and key not in found
-            }
-            object.__setattr__(record, "__pydantic_fields_set__", given | extra.keys())
-            if not hints.is_root_model(kind):
-                object.__setattr__(record, "__pydantic_extra__", extra if allowed else None)
-        return instances.fill(record, {name: found[name] for name in hints.fields(hint) if name in found} | attributes)
+            record = plan.blank()
+        if plan.allows_extras:
+            extras |= {key: self._as_stored(one, hints.extras(plan.kind)) for key, one in others.items()}
+        if plan.base_model:
+            object.__setattr__(record, "__pydantic_fields_set__", given | extras.keys())
+            if not plan.root:
+                object.__setattr__(record, "__pydantic_extra__", extras if plan.allows_extras else None)
+        return plan.fill(record, found | state)
 
-    def _fields(self, value: Any, hint: Any, note: Note, unread: list[str] | None = None) -> dict[str, Any]:
-        """With `unread`, a field that cannot be read is listed there instead of raising."""
-        kind, declared, found = hints.class_of(hint), hints.fields(hint), {}
-        keys, config = hints.stored_names(kind), getattr(kind, "__struct_config__", None)
-        if issubclass(kind, tuple) or (config and config.array_like):
-            tagged = config is not None and config.tag is not None
-            value = dict(zip(keys.values(), _expect(value, list, tuple)[tagged:], strict=False))
-        elif config and config.tag is not None and _expect(value, dict).get(config.tag_field, config.tag) != config.tag:
-            raise ValueError(f"Expected the tag {config.tag!r}")
-        for name, key in keys.items():
-            if key not in _expect(value, dict):  # it may have been renamed
-                key = next((one for one in instances.former_names(kind, name) if one in value), key)
-            if key not in value:
+    def _state(self, note: Note, plan: Plan, found: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
+        """The values that no hint describes, and the names of those that the class must make."""
+        state, lacking = {}, set(plan.private.difference(note.remade, note.unset))
+        for name, data in msgspec.msgpack.decode(note.state).items() if note.state else ():
+            if isinstance(data, dict):
+                value = found.get(data[instances.SAME_AS], Unstored(name))
+            else:
+                value = snapshots.Reader(instances.STATE_PACKAGES).read(data)
+            if type(value) is Unstored:  # this process does not have its class
+                lacking.add(name)
+            else:
+                state[name] = value
+        lacking -= state.keys()
+        self.validated |= bool(lacking)
+        if instances.EXTRAS in (remade := lacking.union(note.remade)):
+            raise ValueError("an extra that is named like a field cannot be restored")
+        return state, remade
+
+    def _fields(self, stored: dict[str, Any], hint: Any, plan: Plan, note: Note) -> tuple[dict[str, Any], list[str]]:
+        """Also returns the fields that only their model can read, or tell what is wrong with. Those are left None."""
+        found, unread = dict[str, Any](), []
+        for name, declared in hints.fields(hint).items():
+            if name not in stored:
                 continue
             try:
-                if name in note.remade and name in note.loose:
+                if name in note.loose:
+                    found[name] = self._as_stored(stored[name], declared)
+                elif name in note.remade:
                     raise TypeError("it was stored by its model's serializer")
-                found[name] = (self._as_stored if name in note.loose else self.read)(value[key], declared[name])
+                else:
+                    found[name] = self.read(stored[name], declared)
             except _LosesFields:
                 raise
             except Exception as error:  # from the converter and pydantic, too
-                if unread is None:
-                    raise ValueError(f"field `{key}`: {error}") from None
+                if not (plan.model and note.whole):
+                    raise ValueError(f"field `{plan.keys[name]}`: {error}") from None
+                found[name] = None
                 unread.append(name)
-        return found
+        return found, unread
 
     def _choose(self, node: Any, members: tuple[Any, ...]) -> Any:
         value = unwrap(node)
@@ -222,13 +274,81 @@ class Reader:
                 continue
             if not (isinstance(value, dict) and hints.has_fields(kind := hints.class_of(member))):
                 return result
-            keys = set(hints.stored_names(kind).values())
+            keys = set(plan_of(kind).keys.values())
             fits.setdefault((len(value.keys() - keys), len(keys - value.keys())), []).append((member, result))
         if not fits:
             raise ValueError("; ".join(errors))
         if len(best := fits[min(fits)]) > 1:
             raise ValueError(f"it fits each of {_listed([one for one, _ in best])}: name one in the key `{TYPE_KEY}`")
         return best[0][1]
+
+
+def with_typed_keys(node: Any, hint: Any) -> Any:
+    """The keys of JSON are strings. Converts those for which the hint names another type, such as int."""
+    kind, arguments = hints.class_of(hint := hints.bare(hint)), get_args(hint)
+    if hints.is_union(hint):
+        return functools.reduce(with_typed_keys, arguments, node)
+    if hints.has_fields(kind):
+        plan, declared = plan_of(kind), hints.fields(hint)
+        if plan.root:
+            return with_typed_keys(node, declared["root"])
+        if isinstance(node, dict):
+            by_key = {key: declared[name] for name, own in plan.keys.items() for key in (own, *plan.aliases(name))}
+            return {key: with_typed_keys(one, by_key.get(key, Any)) for key, one in node.items()}
+        kind, arguments = tuple, (*map(type, plan.tag.values()), *declared.values())
+    if isinstance(node, list) and arguments:
+        positional = kind is tuple and arguments[-1] is not Ellipsis
+        item_hints = itertools.chain(arguments if positional else (), itertools.repeat(arguments[0]))
+        return list(map(with_typed_keys, node, item_hints))
+    if isinstance(node, dict) and len(arguments) == 2:
+        with suppress(msgspec.ValidationError, TypeError):
+            keys = [_typed_key(key, arguments[0]) if isinstance(key, str) else key for key in node]
+            if len(set(keys)) == len(keys):  # "1" and "1.0" must not become one entry
+                return {key: with_typed_keys(one, arguments[1]) for key, one in zip(keys, node.values(), strict=True)}
+    return node
+
+
+def _typed_key(key: str, hint: Any) -> Any:
+    return msgspec.to_builtins(msgspec.convert(key, hint, strict=False), builtin_types=(bytes,))
+
+
+def _by_field(node: Any, plan: Plan) -> tuple[dict[str, Any], dict[Any, Any]]:
+    """The stored values by the names of their fields, and those that belong to no field by their keys."""
+    value, root = unwrap(node), _note(node).root
+    if plan.root:
+        return {"root": Noted(value, root) if root and root.classes else value}, {}
+    if issubclass(plan.kind, tuple) or (plan.struct and plan.struct.array_like):
+        return dict(zip(plan.keys, _expect(value, list, tuple)[len(plan.tag) :], strict=False)), {}
+    stored, others = {}, dict(_expect(value, dict))
+    for key, tag in plan.tag.items():
+        if others.pop(key, tag) != tag:
+            raise ValueError(f"Expected the tag {tag!r}")
+    for name, key in plan.keys.items():
+        if key not in others:
+            key = next((one for one in plan.aliases(name) if one in others), key)
+        if key in others:
+            stored[name] = others.pop(key)
+    return stored, others
+
+
+def _gained(stored: dict[str, Any], plan: Plan, note: Note) -> list[str]:
+    """The fields that the class did not have when the instance was stored."""
+    return [name for name in plan.keys if name not in stored and name not in note.unset]
+
+
+def _migrate(stored: dict[str, Any], others: dict[Any, Any], gained: list[str], plan: Plan) -> None:
+    """Invariant: a default never takes the place of a stored value whose field may have been renamed."""
+    with suppress(Exception):  # validators need not accept their own output
+        moved = _by_field(plan.migrate(_strip(stored | others)), plan)[0]
+        for name in moved.keys() & gained:  # a value that has only moved keeps its notes, and is not validated again
+            stored[name] = next((one for one in others.values() if _strip(one) == moved[name]), moved[name])
+    if stored.keys().isdisjoint(gained) and not plan.allows_extras:
+        lost = next(iter(others))
+        remedy = f', or set `{gained[0]}` in a `mode="before"` model validator' if plan.base_model else ""
+        raise Renamed(
+            f"{plan.kind.__name__} has lost the field `{lost}` and gained `{gained[0]}`, which may be its new name. "
+            f"Restore `{lost}`{remedy}"
+        )
 
 
 def _listed(members: abc.Sequence[Any]) -> str:
@@ -256,18 +376,17 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
     own, *bases = node.note.classes
     if all(kind.__name__ != own for kind in records):
         for kind in (one for one in records if one.__name__ in bases):
-            tag = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
-            if lost := sorted(map(str, node.value.keys() - {tag, *hints.stored_names(kind).values()})):
+            plan = plan_of(kind)
+            if lost := sorted(map(str, node.value.keys() - {*plan.tag, *plan.keys.values()})):
                 raise _LosesFields(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
 
 
 def _is_instance(note: Note, kind: Any) -> bool:
     """An instance of the generic model `Page` also counts as one of `Page[Item]`."""
-    return kind.__name__ in note.classes or (note.whole and kind.__name__.partition("[")[0] == note.classes[0])
+    return kind.__name__ in note.classes or kind.__name__.partition("[")[0] == note.classes[0]
 
 
-def _revalidated_by_0_4(kind: Any) -> bool:
+def _revalidated_by_0_4(plan: Plan) -> bool:
     """That release stored no private attributes. Its runs keep the values that they have seen."""
-    config = getattr(kind, "model_config", {})
-    lossy = getattr(kind, "__private_attributes__", None) or config.get("use_enum_values")
-    return bool(lossy) and not hints.is_root_model(kind)
+    lossy = plan.private or getattr(plan.kind, "model_config", {}).get("use_enum_values")
+    return bool(lossy) and not plan.root

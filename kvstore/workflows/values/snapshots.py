@@ -1,4 +1,4 @@
-"""Converts attributes of exceptions and private attributes to MessagePack data and back. They have no type hints.
+"""Converts attributes of exceptions and of other instances to MessagePack data and back. They have no type hints.
 
 None, bool, int, float, str and bytes stand for themselves. Any other value is a list that starts with a tag.
 
@@ -12,9 +12,10 @@ from __future__ import annotations
 import datetime as dt
 import enum
 import io
+import re
 import sys
 import types
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
@@ -25,7 +26,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from kvstore.workflows.values.copies import declares_fields
+from kvstore.workflows.values.hints import declares_fields, package_of
 from kvstore.workflows.values.unstored import Unstored
 
 DEPTH_MAX = 16
@@ -60,6 +61,8 @@ _KNOWN: dict[str, tuple[Callable[[Any], tuple[Any, ...]], Callable[..., Any]]] =
     "builtins.int": (lambda value: (hex(value),), lambda text: int(text, 16)),
     "builtins.bytearray": (lambda value: (bytes(value),), lambda data: bytearray(b"" + data)),
     "builtins.complex": (lambda value: (value.real, value.imag), complex),
+    "collections.deque": (lambda value: (list(value), value.maxlen), deque),
+    "re.Pattern": (lambda value: (value.pattern, value.flags), re.compile),
     "decimal.Decimal": (lambda value: (str(value),), Decimal),
     "uuid.UUID": (lambda value: (value.hex,), UUID),
     "datetime.date": (lambda value: (value.isoformat(),), dt.date.fromisoformat),
@@ -82,10 +85,6 @@ _KNOWN: dict[str, tuple[Callable[[Any], tuple[Any, ...]], Callable[..., Any]]] =
         lambda items: sys.modules["multidict"].CIMultiDictProxy(items),
     ),
 }
-
-
-def package_of(kind: type) -> str:
-    return str(kind.__module__).partition(".")[0]
 
 
 def find_class(module: str, name: str, base: type = object) -> Any:

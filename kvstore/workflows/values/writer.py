@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import re
 import sys
 from collections import deque
 from contextlib import suppress
@@ -20,26 +21,28 @@ from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, instances, snapshots
 from kvstore.workflows.values.hints import Converter
+from kvstore.workflows.values.instances import Plan
 
-ATTRIBUTE_BYTES_MAX = 64 * 1024  # in one payload. Further attributes are made again by their classes
+STATE_BYTES_MAX = 64 * 1024  # in one payload. Further state is made again by its classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
 _COLLECTIONS = (list, tuple, set, frozenset)
+_PARTS = ""  # in `Note.remade`: what the instance's hooks add to nested instances
 
 
-class _Attributes(snapshots.Writer):
-    """Stores what instances hold beside their fields. No hints describe that, so the data names its classes."""
+class _State(snapshots.Writer):
+    """Stores what no hint describes, so the data names its classes."""
 
     def __init__(self) -> None:
-        super().__init__(instances.ATTRIBUTE_PACKAGES, ATTRIBUTE_BYTES_MAX, 0)
-        self.records: set[int] = set()  # that the payload has so far
-        self.referred: set[int] = set()  # those of them that an attribute refers to
+        super().__init__(instances.STATE_PACKAGES, STATE_BYTES_MAX, 0)
+        self.remade: dict[int, set[str]] = {}  # by the id of each instance that the payload has so far
         self._fields: dict[str, Any] = {}  # of the instance that is being written
 
-    def write(self, record: Any, values: dict[str, Any], unstored: list[str]) -> bytes:
+    def write(self, state: dict[str, Any], fields: dict[str, Any], remade: set[str]) -> bytes:
+        """Adds to `remade` the names of the values that cannot be stored in full."""
         kept: dict[str, Any] = {}
-        self._fields = instances.fields_of(record)
-        for name, value in values.items():
-            same = (field for field, one in self._fields.items() if one is value and field != name)
+        self._fields = fields
+        for name, value in state.items():
+            same = (field for field, one in fields.items() if one is value and field != name)
             if type(value) in (list, dict, set) and (field := next(same, None)):
                 kept[name] = {instances.SAME_AS: field}
                 continue
@@ -48,18 +51,18 @@ class _Attributes(snapshots.Writer):
                 kept[name] = data
             else:
                 self.budget = budget
-                unstored.append(name)
+                remade.add(name)
         return msgspec.msgpack.encode(kept) if kept else b""
 
     def _compound(self, value: Any, what: str) -> Any:
-        if id(value) in self.records and what not in self._fields:  # a copy would not be the same object
-            self.referred.add(id(value))
+        if id(value) in self.remade and what not in self._fields:  # a copy would not be the same object
+            self.remade[id(value)].add(_PARTS)
             raise ValueError
         return super()._compound(value, what)
 
 
 class Writer:
-    """Invariant: values are counted in the order in which `envelope.load` visits them."""
+    """Invariant: values are counted in the order in which `envelope.decode` visits them."""
 
     def __init__(self, converter: Converter | None, *, zones: bool, classes: bool) -> None:
         self._converter = converter
@@ -68,8 +71,8 @@ class Writer:
         self._notes: dict[int, Note] = {}
         self._count = 0
         self._in_model = False
-        self._attributes = _Attributes()
-        self._orphans = 0  # instances without hooks whose attributes were not stored. An enclosing one has set those
+        self._state = _State()
+        self._maker: set[str] = set()  # `remade` of the innermost enclosing instance whose class has code
 
     def write(self, value: object) -> bytes:
         body = msgspec.msgpack.encode(self._visit(value))
@@ -81,10 +84,11 @@ class Writer:
         self._count += 1
         if kind in hints.SCALARS:
             return value
-        if hints.is_record(kind) and (self._classes or self._in_model):
-            return self._record(value, place)
-        if (self._classes or self._in_model) and kind not in (list, dict) and place not in self._notes:
-            self._notes[place] = Note(_names(kind))
+        if self._classes and kind not in (list, dict):
+            if _is_record(kind):
+                return self._record(value, place)
+            setting = value.maxlen if kind is deque else value.flags if kind is re.Pattern else None
+            self._notes.setdefault(place, Note(_names(kind), setting=setting))
         if kind is datetime and self._zones and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
             zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
             classes = self._notes.get(place, Note()).classes
@@ -92,8 +96,7 @@ class Writer:
         if kind in _LEAVES or isinstance(value, UUID):
             return value
         if self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind):
-            self._count = place
-            return self._visit(self._converter.encode(value))
+            return self._instead(self._converter.encode(value), place)
         if isinstance(value, dict):
             items = {self._visit(key): self._visit(one) for key, one in value.items()}
             if len(items) != len(value):
@@ -101,18 +104,25 @@ class Writer:
             return items
         if isinstance(value, _COLLECTIONS) or (kind is deque and self._in_model):
             return tuple(map(self._visit, value))
+        return self._instead(self._simplify(value), place)
+
+    def _instead(self, value: Any, place: int) -> Any:
+        """Store the value in the place of the one that it stands for."""
         self._count = place
-        return self._visit(self._simplify(value))
+        return self._visit(value)
 
     def _simplify(self, value: Any) -> Any:
         kind = type(value)
         if isinstance(value, enum.Enum):
             return value.value
         if hints.is_record(kind):
-            return _layout(value)
+            plan = instances.plan_of(kind)
+            return plan.layout(plan.fields_of(value))
         if kind is msgspec.Raw:
             return msgspec.msgpack.decode(value)
         if self._in_model:
+            if kind is re.Pattern:
+                return value.pattern
             if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
                 return value.get_secret_value()
             if (simple := sys.modules["pydantic_core"].to_jsonable_python(value)) is not value:
@@ -121,96 +131,75 @@ class Writer:
 
     def _record(self, record: Any, place: int) -> Any:
         """Stores the instance as it is, so that the reader need not run validators on their own output."""
-        kind: Any = type(record)
-        outer, self._in_model = self._in_model, self._in_model or hints.is_model(kind)
-        converted, remade = self._notes.pop(place, None), list[str]()
-        self._attributes.records.add(id(record))
-        orphans = self._orphans
-        if hints.is_root_model(kind):
-            self._count = place
-            stored = self._field(record, "root", record.root, remade)
-        elif hints.is_model(kind):
-            values = instances.fields_of(record)
-            values |= {
-                key: one
-                for key, one in (getattr(record, "__pydantic_extra__", None) or {}).items()
-                if key not in values
-            }
-            stored = {self._visit(name): self._field(record, name, one, remade) for name, one in values.items()}
-        else:
-            self._count = place
-            stored = self._visit(_layout(record))
-        if id(record) in self._attributes.referred or (self._orphans > orphans and hints.has_hooks(kind)):
-            remade.append("")  # its hooks have added to its parts, and must do so again
-            self._orphans = orphans
-        root = self._notes.get(place)
-        note = converted or self._describe(record, remade)
-        self._notes[place] = replace(note, root=root, offset=root.offset, zone=root.zone) if root else note
-        self._in_model = outer
+        plan, outer = instances.plan_of(type(record)), (self._in_model, self._maker)
+        fields, converted, dumped = plan.fields_of(record), self._notes.pop(place, None), set[str]()
+        remade = self._state.remade[id(record)] = set()
+        self._in_model |= plan.model
+        self._maker = remade if plan.has_code else self._maker
+        try:
+            if plan.root:
+                self._count = place
+                stored = self._field(record, "root", record.root, dumped)
+            elif plan.model:
+                extras = getattr(record, "__pydantic_extra__", None)
+                values = fields | {key: one for key, one in extras.items() if key not in fields} if extras else fields
+                stored = {self._visit(name): self._field(record, name, one, dumped) for name, one in values.items()}
+            else:
+                stored = self._instead(plan.layout(fields), place)
+            note = converted or self._describe(record, plan, fields, dumped, remade)
+        finally:
+            self._in_model, self._maker = outer
+        if plan.root:
+            root = self._notes.get(place, Note())
+            note = replace(note, root=root, offset=root.offset, zone=root.zone)
+        self._notes[place] = note
         return stored
 
-    def _describe(self, record: Any, remade: list[str]) -> Note:
-        kind: Any = type(record)
-        held, unstored, hooks = instances.attributes_of(record), list[str](), hints.has_hooks(kind)
-        if not (self._in_model or hooks or held):
-            return Note(_names(kind), whole=hints.is_active(kind))
-        given = getattr(record, "model_fields_set", hints.field_names(kind))
-        unset = tuple(name for name in hints.field_names(kind) if name not in given)
-        private = getattr(kind, "__private_attributes__", {})
-        unset += tuple(name for name in private if name not in record.__pydantic_private__)
-        loose: dict[str, Any] = {}
-        unnamed: dict[str, Any] = {}  # these are stored like attributes too
+    def _describe(self, record: Any, plan: Plan, fields: dict[str, Any], dumped: set[str], remade: set[str]) -> Note:
+        state, loose = plan.attributes_of(record), set[str]()
+        if plan.allows_extras and (hidden := fields.keys() & (record.__pydantic_extra__ or ())):
+            state[instances.EXTRAS] = {name: record.__pydantic_extra__[name] for name in sorted(hidden)}
         with suppress(NameError):  # the reader reports a hint that cannot be resolved
-            declared = hints.fields(kind)
-            checked = instances.fields_of(record) if self._in_model or hooks else {}
-            loose = {name: one for name, one in checked.items() if not hints.fits(one, declared[name])}
-            unnamed = {name: one for name, one in loose.items() if not hints.is_named(one, declared[name])}
-        attributes = self._attributes.write(record, held | unnamed, unstored)
-        rerun = tuple(name for name in unstored if name in unnamed and name not in remade)
-        remade += (name for name in unstored if name in held)
-        self._orphans += bool(unstored) and not hooks
+            declared = hints.fields(plan.kind)
+            for name, value in fields.items() if self._in_model or plan.has_code else ():
+                if not hints.fits(value, declared[name]):
+                    (remade if name in dumped else loose).add(name)
+                    if not hints.is_named(value, declared[name]):
+                        state[name] = value
+        stored = self._state.write(state, fields, remade) if state else b""
+        if remade and not plan.has_code:  # an enclosing instance has set those attributes
+            self._maker.add(_PARTS)
+        unset = plan.keys.keys() - getattr(record, "__pydantic_fields_set__", fields)
+        if plan.private:
+            unset |= plan.private - record.__pydantic_private__.keys()
         return Note(
-            _names(kind),
-            unset,
-            whole=True,
-            loose=tuple(loose),
-            attributes=attributes,
-            remade=tuple(remade),
-            rerun=rerun,
+            _names(plan.kind),
+            tuple(sorted(unset)),
+            whole=self._in_model or bool(state) or hints.is_active(plan.kind),
+            package=plan.package,
+            loose=tuple(sorted(loose)),
+            state=stored,
+            remade=tuple(sorted(remade)),
         )
 
-    def _field(self, model: Any, name: str, value: Any, remade: list[str]) -> Any:
-        place, noted, in_model = self._count, len(self._notes), self._in_model
+    def _field(self, model: Any, name: str, value: Any, dumped: set[str]) -> Any:
+        place, noted = self._count, len(self._notes)
         try:
             return self._visit(value)
         except (TypeError, ValueError):  # it has a type that only the model's own serializer knows
             while len(self._notes) > noted:
                 self._notes.popitem()
-            self._count, self._in_model = place, in_model
-            remade.append(name)
-            root = hints.is_root_model(type(model))
+            dumped.add(name)
+            root = instances.plan_of(type(model)).root
             options = {"mode": "json", "by_alias": False, "round_trip": True, "include": None if root else {name}}
-            dumped = model.__pydantic_serializer__.to_python(model, **options)
-            return self._visit(dumped if root else dumped[name])
+            data = model.__pydantic_serializer__.to_python(model, **options)
+            return self._instead(data if root else data[name], place)
+
+
+_is_record = functools.lru_cache(1024)(hints.is_record)
 
 
 @functools.lru_cache(1024)
 def _names(kind: type) -> tuple[str, ...]:
     listed = hints.needs_converter if hints.needs_converter(kind) else hints.is_record  # a PosixPath is a Path
     return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:-1] if listed(base)))
-
-
-def _layout(record: Any) -> Any:
-    """The same as msgspec's encoder gives."""
-    values = instances.fields_of(record)
-    if not isinstance(record, msgspec.Struct):
-        return values
-    config, keys = record.__struct_config__, hints.stored_names(type(record))
-    tag = {} if config.tag is None else {config.tag_field: config.tag}
-    if config.array_like:
-        return [*tag.values(), *values.values()]
-    for field in msgspec.structs.fields(record) if config.omit_defaults else ():
-        value = values.get(field.name)
-        if value is field.default or (type(value) is field.default_factory in (list, dict, set) and not value):
-            values.pop(field.name, None)
-    return tag | {keys[name]: value for name, value in values.items()}
