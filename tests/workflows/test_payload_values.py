@@ -175,6 +175,7 @@ def routes(value, hint):
         (datetime(2027, 1, 1), datetime),
         ([Later(TOKYO)], list[Later]),
         (Slot(TOKYO), Slot),
+        ([Dog("a", "b")], list[Animal]),
         (
             (TOKYO, Decimal("1.10"), {UUID(int=1): {Colour.RED}}, b"\xff", timedelta(1)),
             tuple[datetime, Decimal, dict[UUID, set[Colour]], bytes, timedelta],
@@ -211,7 +212,6 @@ def test_a_model_keeps_its_secrets_and_knows_which_fields_were_set():
         (2**64, int, "cannot be stored"),
         (collections.deque(), Any, "deque"),
         (type("Name", (str,), {})("a"), str, "Name"),
-        ([Dog("a", "b")], list[Animal], "Dog would lose `breed`"),
         (Cat(name="a"), Yes | No, "missing required field `by`"),
     ],
 )

@@ -328,13 +328,23 @@ def test_the_hook_of_a_struct_changes_it_once():
     assert [one.cents for one in routes(Price(5), Price)] == [500] * 4
 
 
-def test_a_model_does_not_drop_the_fields_of_a_subclass():
-    class Special(Line):
-        reason: str
+@pytest.mark.parametrize("family", ["model", "dataclass", "plain dataclass", "attrs", "struct"])
+@pytest.mark.parametrize("added", [{}, {"tip": 7}])
+def test_an_instance_of_a_subclass_keeps_its_class(family, added):
+    base = dataclasses.make_dataclass("Base", [("cents", int)]) if "plain" in family else version(family, "Base")
+    define = {"attrs": attrs.define, "model": lambda kind: kind, "struct": lambda kind: kind}.get(family, dataclass)
+    older = define(type("Older", (base,), {"__annotations__": dict.fromkeys(added, int), **dict.fromkeys(added, 0)}))
+    sent = older(cents=5, **added)
+    holder = pydantic.create_model("Holder", __config__={"arbitrary_types_allowed": True}, one=(base, ...))
+    assert list(routes([sent, None], list[base | None])) == [[sent, None]] * 4
+    assert [one.one for one in routes(holder.model_construct(one=sent), holder)] == [sent] * 4
 
-    holder = pydantic.create_model("Holder", line=(Line, ...))
-    with pytest.raises(PayloadError, match="Special would lose `reason`"):
-        signature(holder).encode_arguments([holder(line=Special(cents=1, reason="a"))])
+    if added:
+        with pytest.raises(PayloadError, match="Elder would lose `tip`"):
+            payload.decode(stored_by_a_former_class(sent), base)
+    else:
+        received = payload.PLAIN.receive(stored_by_a_former_class(sent), base, "the order")
+        assert (type(received.value), received.value.cents, bool(received.validated)) == (base, sent.cents, True)
 
 
 def test_a_model_that_0_4_stored_is_read_as_it_was():

@@ -52,6 +52,10 @@ class Shape(NamedTuple):
     active: bool  # decoding it may run hooks, validators or default factories
     named: dict[str, Any]  # the hints that it mentions, by the names of their classes
 
+    @property
+    def has_subclasses(self) -> bool:
+        return any(map(type.__subclasses__, self.records))
+
 
 def signature(function: abc.Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """From Python 3.14 on, annotations are evaluated lazily, and may name what is not defined yet."""

@@ -2,8 +2,8 @@
 
 Plain values take one call of msgspec in each direction. Only the others pass through writer and reader.
 
-Invariant: stored bytes never select a class of the application; only the reader's type hints do. An instance's
-           other state has no hints, and may select loaded classes that hold data: see snapshots.
+Invariant: stored bytes select only among the reader's hinted classes and their loaded subclasses. An instance's other
+           state has no hints, and may select loaded classes that hold data: see snapshots.
 Invariant: workflow code never sees a failure of the codec, so a missing key cannot fail a run or roll it back.
 """
 
@@ -246,7 +246,7 @@ def _needs_classes(value: object, hint: Any) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or shape.active or any(type.__subclasses__(kind) for kind in shape.records)
+    return not shape.native or shape.active or shape.has_subclasses
 
 
 def _refuse_problem(shape: hints.Shape, what: str) -> None:

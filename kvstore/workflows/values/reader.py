@@ -2,7 +2,8 @@
 
 Invariant: a value is validated once. An instance that was stored whole is only rebuilt. Other data, such as JSON, is
            validated, and the reader reports that, so that the outcome can be stored.
-Invariant: a stored class name only chooses among the classes that the hint lists, and a few standard ones.
+Invariant: a stored class name only chooses among the classes that the hint lists, their loaded subclasses, and a few
+           standard ones.
 """
 
 from __future__ import annotations
@@ -64,7 +65,8 @@ class Reader:
         if type(node) is hint and hint in hints.SCALARS:
             return node
         shape = hints.shape(hint)
-        if shape.native and not (self._whole and shape.records and (shape.active or self._enclosing)):
+        rebuilds = self._whole and shape.records and (shape.active or self._enclosing or shape.has_subclasses)
+        if shape.native and not rebuilds:
             self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
         if (bare := hints.bare(hint)) is not hint:
@@ -117,7 +119,8 @@ class Reader:
         return build(self.read(one, arguments[0]) for one in value)
 
     def _record(self, node: Any, hint: Any) -> Any:
-        plan, note = plan_of(hints.class_of(hint)), _note(node)
+        hint = self._own_class(note := _note(node), hint)
+        plan = plan_of(hints.class_of(hint))
         if not plan.root:
             _check_subclass(node, (plan.kind,))
         if note.whole and (_is_instance(note, plan.kind) or self._was_renamed(node, plan)):
@@ -135,6 +138,15 @@ class Reader:
         if missing := sorted(getattr(plan.kind, "__required_keys__", set()) - found.keys()):
             raise ValueError(f"Object missing required field `{missing[0]}`")
         return plan.kind(**found)
+
+    def _own_class(self, note: Note, hint: Any) -> Any:
+        """An instance of a subclass keeps its class, if this process has that. Generic classes follow their hint."""
+        if not note.whole or get_args(hint) or hint.__name__ not in note.classes[1:] or "[" in note.classes[0]:
+            return hint
+        loaded = (one for one in snapshots.subclasses(hint) if one.__name__ == note.classes[0])
+        own = next((one for one in loaded if hints.package_of(one) == note.package), hint)
+        self.validated |= own is hint  # another worker may have loaded it
+        return own
 
     def _was_renamed(self, node: Noted, plan: Plan) -> bool:
         """Whether the instance has the fields of this class, and the application no longer has its own class."""
@@ -378,7 +390,9 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
         for kind in (one for one in records if one.__name__ in bases):
             plan = plan_of(kind)
             if lost := sorted(map(str, node.value.keys() - {*plan.tag, *plan.keys.values()})):
-                raise _LosesFields(f"{own} would lose `{lost[0]}` as a {kind.__name__}: add {own} to the hint")
+                raise _LosesFields(
+                    f"{own} would lose `{lost[0]}` as a {kind.__name__}: import {own}, or add it to the hint"
+                )
 
 
 def _is_instance(note: Note, kind: Any) -> bool:

@@ -175,7 +175,7 @@ class Writer:
         return Note(
             _names(plan.kind),
             tuple(sorted(unset)),
-            whole=self._in_model or bool(state) or hints.is_active(plan.kind),
+            whole=self._in_model or bool(state) or hints.is_active(plan.kind) or len(_names(plan.kind)) > 1,
             package=plan.package,
             loose=tuple(sorted(loose)),
             state=stored,
