@@ -1,20 +1,21 @@
 """The application's context managers around each attempt of a step, and around a worker's life.
 
-Invariant: a hook sees the exceptions that pass through it, but cannot suppress them. A failed step would otherwise
-           complete without a result.
+Invariant: a hook sees the exceptions that pass through it, but can neither suppress nor replace them. A failed step
+           would otherwise complete without a result, or be retried against its `no_retry`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from typing import Any
 
 from kvstore.recipes.tasks import first
 from kvstore.workflows.values import hints
+from kvstore.workflows.worker_tasks import log
 
 Manager = AbstractContextManager[Any] | AbstractAsyncContextManager[Any]
 Hook = Callable[..., Manager]
@@ -50,13 +51,27 @@ class Entered:
         self._manager.__enter__()
 
     def __exit__(self, *error: Any) -> None:
-        self._manager.__exit__(*error)
+        with _keeping(error[1]):
+            self._manager.__exit__(*error)
 
     async def __aenter__(self) -> None:
         await self._manager.__aenter__() if self._is_async else self.__enter__()
 
     async def __aexit__(self, *error: Any) -> None:
-        await self._manager.__aexit__(*error) if self._is_async else self.__exit__(*error)
+        with _keeping(error[1]):
+            await self._manager.__aexit__(*error) if self._is_async else self._manager.__exit__(*error)
+
+
+@contextmanager
+def _keeping(passing: BaseException | None) -> Iterator[None]:
+    """After a success, the hook's error counts: it may have failed to commit the step's work."""
+    try:
+        yield
+    except Exception as error:
+        if passing is None:
+            raise
+        if error is not passing:
+            log.warning("a hook raised %r while it handled %r", error, passing, exc_info=error)
 
 
 @asynccontextmanager

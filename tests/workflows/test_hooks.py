@@ -233,6 +233,32 @@ def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_
     subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
+@simulated
+async def test_a_hook_that_fails_at_its_exit_fails_a_success_and_replaces_no_error(cluster, kv, runs):
+    @contextmanager
+    def around_step():
+        try:
+            yield
+        finally:
+            raise ConnectionError
+
+    @step(retries=1, backoff=0, no_retry=PermissionError)
+    async def charge(allowed):
+        attempts.append(allowed)
+        if not allowed:
+            raise PermissionError
+
+    @workflow
+    async def flow():
+        errors = await asyncio.gather(charge(True), charge(False), return_exceptions=True)
+        return [type(one).__name__ for one in errors]
+
+    attempts = []
+    async with Worker(kv, [flow], around_step=around_step):
+        assert await runs.result(await runs.start(flow)) == ["ConnectionError", "PermissionError"]
+    assert sorted(attempts) == [False, True, True]
+
+
 def test_a_step_does_not_begin_after_its_hook_has_outlasted_the_attempt(cluster):
     events, release = [], threading.Event()
 

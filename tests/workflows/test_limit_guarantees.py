@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import threading
 from contextlib import suppress
 from unittest import mock
 
@@ -10,7 +11,10 @@ import pytest
 from jepsen import simulate
 from kvstore.runs.gate_review import Review
 from kvstore.runs.keys import PAUSED_INDEXED
+from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 from kvstore.workflows import RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
+from kvstore.workflows.engine import stops
 from tests.workflows.simulated import job, metric, reach, simulated, work
 from tests.workflows.test_limits import all_clean, gated, queued
 
@@ -210,26 +214,91 @@ async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, r
     assert metric(one, "cron_skipped_total") + metric(two, "cron_skipped_total") == 10 - len(started)
 
 
+@workflow
+async def slow_to_stop(seconds):
+    compensate(work, seconds)
+    await sleep(3600)
+
+
 @simulated
-async def test_a_schedule_skips_ticks_while_a_cancelled_descendant_is_stopping(cluster, kv, runs):
-    @workflow
-    async def slow():
-        compensate(work, 15)
-        await sleep(3600)
-
-    @workflow
-    async def impatient():
-        with suppress(TimeoutError):
-            await asyncio.wait_for(slow(), 1)
-
+async def test_a_schedule_skips_ticks_while_a_cancelled_child_is_stopping(cluster, kv, runs):
     @workflow(cron="*/10 * * * * *", overlap="skip")
     async def report():
-        await impatient()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(slow_to_stop(15), 1)
 
-    async with Worker(kv, [report, impatient, slow], shutdown_timeout=0):
+    async with Worker(kv, [report, slow_to_stop], shutdown_timeout=0):
         await asyncio.sleep(60)
     started = sorted(round(run.created_at) for run in await runs.list(name="report"))
     assert {later - earlier for earlier, later in itertools.pairwise(started)} == {20}
+
+
+@pytest.mark.parametrize(
+    ("ending", "options", "seconds", "waited"),
+    [
+        ("cancelled", {}, 20, 20),
+        ("failed", {}, 20, 20),
+        ("completed", {"concurrency": 1}, 20, 20),
+        ("completed", {}, 20, 0),
+        ("cancelled", {}, 1000, 300),
+    ],
+)
+def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options, seconds, waited):
+    async def main(cluster):
+        @step
+        async def undo():
+            undone.append(kv.time())
+
+        @workflow(**options)
+        async def parent():
+            compensate(undo)
+            child = asyncio.ensure_future(slow_to_stop(seconds))
+            if await wait_signal("end") == "failed":
+                raise KeyError(child)
+
+        undone = []
+        async with cluster.client() as kv, Worker(kv, [parent, slow_to_stop], shutdown_timeout=0):
+            runs = Workflows(kv)
+            await runs.start(parent, id="a")
+            await asyncio.sleep(2)
+            began = kv.time()
+            await (runs.cancel("a") if ending == "cancelled" else runs.signal("a", "end", ending))
+            await asyncio.sleep(waited / 2)
+            assert not waited or (await runs.describe("a")).waiting_for == "cancelled children to stop"
+            await asyncio.sleep(waited / 2 + 1)
+            run = await runs.describe("a")
+            assert (run.status, len(undone)) == (ending, ending != "completed")
+            assert all(time - began >= waited for time in (run.finished_at + 0.1, *undone))
+
+    simulate(main, seeds=1, faults=False)
+
+
+def test_a_cancelled_run_keeps_its_slot_while_its_thread_is_in_a_step(monkeypatch):
+    monkeypatch.setattr(stops, "THREAD_GRACE_MS", 0)
+    events, release = [], threading.Event()
+
+    @step
+    def deploy(label):
+        events.append(f"{label} begins")
+        if label == "old":
+            release.wait()
+        events.append(f"{label} ends")
+
+    @workflow(concurrency=1)
+    async def rollout(label):
+        await deploy(label)
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [rollout]) as worker:
+        try:
+            old, new = worker.runs.start(rollout, "old"), worker.runs.start(rollout, "new")
+            eventually(lambda: events)
+            worker.runs.cancel(old)
+            with pytest.raises(TimeoutError):
+                worker.runs.result(new, timeout=0.5)
+        finally:
+            release.set()
+        worker.runs.result(new)
+    assert events == ["old begins", "old ends", "new begins", "new ends"]
 
 
 @simulated

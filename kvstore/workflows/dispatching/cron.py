@@ -14,23 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import deque
 from datetime import UTC, datetime
 from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore.client import Client, Put
-from kvstore.runs.keys import ROOT, RunKeys, escape_name
-from kvstore.runs.records import FINISHED, Entry, Record, Time, encode, try_decode
-from kvstore.runs.store import find_readable, scan
+from kvstore.runs.keys import ROOT, escape_name
+from kvstore.runs.records import FINISHED, Record, Time, encode, try_decode
+from kvstore.runs.store import find_readable
 from kvstore.runs.transitions import Plan, create, new_run, unchanged
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import log, now_ms, timer_seconds
-
-FAMILY_MAX = 200  # runs that `overlap="skip"` examines
 
 
 class Cursor(Record, frozen=True):
@@ -89,22 +86,12 @@ class Cron:
         advanced = (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
         if advanced and busy and tick is not None:
             self._metrics.cron_skipped.inc()
-            log.warning(
-                "run %r was skipped, because run %r or a child is unfinished", self._id(tick), self._id(previous)
-            )
+            log.warning("run %r was skipped, because run %r is unfinished", self._id(tick), self._id(previous))
         return advanced
 
     async def _is_unfinished(self, kv: Client, tick: int) -> bool:
-        """A run that has finished may have left cancelled children that are still inside a step."""
-        pending = deque([self._id(tick)])
-        for _ in range(FAMILY_MAX):
-            if pending and (stored := await find_readable(kv, pending.popleft())):
-                if stored.run.status not in FINISHED:
-                    return True
-                async for item in scan(kv, RunKeys(stored.run.id).journal):
-                    if (entry := try_decode(Entry, item.value)) and entry.kind == "child":
-                        (pending.append if entry.status == "completed" else pending.appendleft)(entry.ref)
-        return False
+        stored = await find_readable(kv, self._id(tick))
+        return stored is not None and stored.run.status not in FINISHED
 
     def _id(self, tick: int) -> str:
         return f"{self._workflow.name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -139,7 +139,7 @@ class Execution:
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
         self._replay = Replay(self._run, self._journal.entries, self._journal.payloads)  # type: ignore[abstract]
         self._replay.watch = functools.partial(self._supervisor.watch, self._journal)
-        self._stops = Stops(self._journal, self._replay, self._workflow.timeout)
+        self._stops = Stops(self._journal, self._replay, self._workflow)
         try:
             advance = self._recover
             while True:
@@ -291,22 +291,22 @@ class Execution:
             await journal.flush()
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
-        if self._replay.outcome is not None:
+        children_end = self._stops.children_end()
+        if self._replay.outcome is not None and children_end is None:
             if self._replay.outcome.status == "pending":
                 return await self._continue(self._replay.outcome.result or b"")
             return await self._finish(self._replay.outcome, self._replay.error)
         self._permits.expire()
-        until = self._next_time()
+        until, ready = self._next_time(children_end), () if children_end else self._ready
         if not self._running:
             now, draining = journal.now(), self._state is State.DRAINING
             if not self._interrupted:
                 run = replace(run, clean_claim=run.claims)
                 if self._replay.held is not None:
                     return await self._hold(run, self._replay.held)
-            if all(map(self._permits.holds_back, self._ready)) and (
-                draining or (until or math.inf) > now + RESIDENT_MS
-            ):
-                reason = ", ".join([*self._permits.describe(self._ready), *self._waits.describe()])
+            if all(map(self._permits.holds_back, ready)) and (draining or (until or math.inf) > now + RESIDENT_MS):
+                stopping = ["cancelled children to stop"] if children_end else []
+                reason = ", ".join([*self._permits.describe(ready), *stopping, *self._waits.describe()])
                 plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
                 journal.stale = True
                 return Result.WAITING if await journal.leave(plan, "waiting") else None
@@ -316,7 +316,7 @@ class Execution:
         if journal.stale:
             await journal.read_inbox()
             self._changed.set()
-        if self._attempted or await self._start_steps():
+        if self._attempted or (ready and await self._start_steps()):
             return None
         delay = None if until is None else max(until - journal.now(), 1) / 1000
         timer = None if delay is None else self._loop.call_later(delay, self._changed.set)
@@ -327,12 +327,12 @@ class Execution:
                 timer.cancel()
         return None
 
-    def _next_time(self) -> int | None:
+    def _next_time(self, children_end: int | None) -> int | None:
         if self._stops.grace_end is not None:
             times = [self._stops.steps_end(self._running), self._permits.next_time(self._interrupted)]
         else:
             times = [self._stops.deadline, self._waits.next_time(), self._permits.next_time(self._ready)]
-        return min((time for time in times if time is not None), default=None)
+        return min((time for time in (*times, children_end) if time is not None), default=None)
 
     async def _start_steps(self) -> bool:
         """Returns whether there is reason for another round: a transactional step ran, or a limit refused a step."""

@@ -73,6 +73,7 @@ class Journal:
         self.unwritten: deque[Plan] = deque()
         self.signals: dict[str, list[Message]] = {}  # unread, by name and in order of arrival
         self.children: dict[str, Message] = {}  # by position
+        self.cancelled_children: dict[str, int] = {}  # when, by position
         self.heartbeats: dict[bytes, bytes] = {}  # by key
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
@@ -188,6 +189,8 @@ class Journal:
         if (old := self.entries.get(entry.position)) is not None:
             self._bytes -= len(old.value or b"") + len(old.validated)
         self.entries[entry.position] = entry
+        if entry.kind == "child" and entry.status == "cancelled":
+            self.cancelled_children[entry.position] = entry.finished_at or 0
         self._order = max(self._order, entry.order)
         self._bytes += len(entry.value or b"") + len(entry.validated)
 

@@ -2,20 +2,24 @@
 
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
+Invariant: a run that is ending starts no step, such as a compensation, until the children that it has cancelled have
+           stopped or had their time. An exclusive run also keeps its slot for that long.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine.attempt import after
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import Call, Replay
 
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
 THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
+LONG_GRACE_MS = 300_000  # for cancelled children, and for the plain steps of an exclusive run
 
 
 class Stop(NamedTuple):
@@ -24,14 +28,15 @@ class Stop(NamedTuple):
 
 
 class Stops:
-    def __init__(self, journal: Journal, replay: Replay, timeout: float | None) -> None:
+    def __init__(self, journal: Journal, replay: Replay, workflow: Workflow[..., Any]) -> None:
         self.grace_end: int | None = None  # set while a stop waits for steps
         self.cancelled_at: int | None = None  # from then on, running steps see that they are cancelled
         self._journal = journal
         self._replay = replay
         run = journal.run
         began = max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0)
-        self._time_limit = None if timeout is None else after(began, timeout)
+        self._time_limit = None if workflow.timeout is None else after(began, workflow.timeout)
+        self._exclusive = workflow.overlap == "skip" or bool(workflow.flow and workflow.flow.limit.concurrency)
 
     @property
     def deadline(self) -> int | None:
@@ -69,4 +74,17 @@ class Stops:
             return self.grace_end
         if self.cancelled_at is None:
             return self._time_limit
-        return max(self.cancelled_at + THREAD_GRACE_MS, after(self.cancelled_at, max(timeouts)))
+        grace = LONG_GRACE_MS if self._exclusive else THREAD_GRACE_MS
+        return max(self.cancelled_at + grace, after(self.cancelled_at, max(timeouts)))
+
+    def children_end(self) -> int | None:
+        """Until when the run waits for cancelled children, if it does. A result need not wait for a race's losers."""
+        journal, replay = self._journal, self._replay
+        status = replay.outcome and replay.outcome.status
+        if not (replay.returned or replay.interrupted) or replay.unwinding is not None:
+            return None
+        if status == "pending" or (status == "completed" and not self._exclusive):
+            return None
+        times = (time for position, time in journal.cancelled_children.items() if position not in journal.children)
+        end = max(times, default=0) + LONG_GRACE_MS
+        return end if end > journal.now() else None
