@@ -261,3 +261,24 @@ def test_a_watched_shard_hibernates(monkeypatch):
         assert all(len(one.frames) >= 3 and one.refused is None for one in readers)
 
     run(scenario, nodes=3)
+
+
+def test_a_new_watch_of_a_busy_shard_needs_no_catching_up():
+    async def scenario(world):
+        async def write(key):
+            while True:
+                await world.kv.put(key, b"")
+
+        writers = [asyncio.ensure_future(write(b"busy%d" % number)) for number in range(20)]
+        await world.watch(start=b"busy")
+        for number in range(30):
+            key = b"quiet%d" % number
+            reader = await world.watch(world.cluster.names[number % 3], key, key + b"\0")
+            revision = await world.kv.put(key, b"")
+            await asyncio.sleep(0.02)
+            assert reader.by_key() == [(key, revision)]
+        for writer in writers:
+            writer.cancel()
+        assert not any(machine.node.metrics.watch_catchups for machine in world.cluster.machines.values())
+
+    run(scenario, nodes=3)

@@ -232,3 +232,11 @@ def test_the_polls_of_clients_leave_room_for_nodes_and_are_answered_in_turn(monk
         assert [one.results[0].revision for one in answers[1:]] == [revision + 1] * (tail.WAITING_MAX + 1)
 
     run(scenario, nodes=1)
+
+
+def test_a_page_of_recent_changes_takes_a_narrow_watch_past_many_of_other_keys():
+    recent = Recent()
+    for revision in range(1, 1_001):
+        recent.add(1, delta(revision, [b"k"] if revision == 900 else [b"a", b"z"], bytes(4_000)), 0)
+    (found,) = recent.after(1, Position([(b"k", 0)], b"l"), b"", b"")
+    assert (found.start, found.end, found.upto, [one.revision for one in found.changes]) == (b"k", b"l", 1_000, [900])

@@ -1,6 +1,7 @@
 """The watches of one keyspace on this node, and how each finds its starting position.
 
-Invariant: a new watch starts at revisions that were read linearizably after it was requested.
+Invariant: a new watch starts no earlier than revisions that were read linearizably after it was requested, and no
+           later than what had committed when it was reported open.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvstore.base.resume_token import encode_token, resumed_position
 from kvstore.base.shards import Route
 from kvstore.base.tasks import Tasks
 from kvstore.service.watch.catch_up import CatchUp
-from kvstore.service.watch.deltas import part_of
+from kvstore.service.watch.deltas import lowest, part_of
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.follower import Followers
 from kvstore.service.watch.retry import retrying
@@ -87,6 +88,9 @@ class KeyspaceWatches:
             await retrying(partial(self._source.check_length, request.start), seconds)
         await retrying(partial(self._read_revisions, watcher.position, current), seconds)
         if request.resume is None and not request.initial:
+            # A busy shard has moved on during that read. Catching up would read all its changes again for each watch.
+            for start, end, _ in list(current.within(b"", b"")):
+                current.advance(start, end, lowest(self.feed.frontier, start, end) or 0)
             watcher.position = current
 
     def _on_behind(self, watcher: Watcher) -> None:

@@ -13,13 +13,15 @@ from bisect import bisect_right
 from collections import deque
 from itertools import islice
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import MIB
 from kvstore.base.position import Position
 from kvstore.operations import Change, Delta
-from kvstore.service.watch.deltas import OVERHEAD_BYTES, PAGE_BYTES, lowest, size_of
+from kvstore.service.watch.deltas import OVERHEAD_BYTES, PAGE_BYTES, between, lowest, size_of
 
 BYTES_MAX = 16 * MIB
 KEEP_SECONDS = 10.0
+SKIPPED_BYTES = 32  # of a page, for passing over a change
 
 _Chain = deque[tuple[Delta, int]]
 """The deltas of one key range with their sizes, by ascending `upto`."""
@@ -73,20 +75,26 @@ class Recent:
                 del self._chains[keyspace], self._order[keyspace], self._sizes[keyspace]
 
     def after(self, keyspace: int, position: Position, low: bytes, high: bytes) -> list[Delta]:
-        """About a page of deltas that continue the position and overlap [low, high). They are not clipped."""
+        """About a page of deltas that continue the position and overlap [low, high), clipped to the position.
+
+        The changes of other keys cost little, so that a narrow watch overtakes a busy shard in few pages.
+        """
         found = []
         budget = PAGE_BYTES
-        for (start, end), chain in self._chains.get(keyspace, {}).items():
-            if b"" < end <= low or b"" < high <= start or (after := lowest(position, start, end)) is None:
+        for bounds, chain in self._chains.get(keyspace, {}).items():
+            if not overlap(*bounds, low, high) or (after := lowest(position, *bounds)) is None:
                 continue
+            start, end = own = overlap(*bounds, position.start, position.end) or bounds
             upto = after
             changes: list[Change] = []
             for delta, size in islice(chain, bisect_right(chain, after, key=lambda one: one[0].upto), None):
                 if delta.after > upto or budget <= 0:
                     break
-                changes += [one for one in delta.changes if one.revision > upto]
+                wanted = delta.changes if own == bounds else between(delta.changes, start, end)
+                changes += [one for one in wanted if one.revision > upto]
                 upto = delta.upto
-                budget -= size
+                skipped = len(delta.changes) - len(wanted)
+                budget -= OVERHEAD_BYTES + size_of(wanted) + SKIPPED_BYTES * skipped if skipped else size
             if upto > after:
                 found.append(Delta(start, end, after, upto, changes))
         return found
