@@ -328,10 +328,10 @@ def test_the_hook_of_a_struct_changes_it_once():
     assert [one.cents for one in routes(Price(5), Price)] == [500] * 4
 
 
-@pytest.mark.parametrize("family", ["model", "dataclass", "plain dataclass", "attrs", "struct"])
+@pytest.mark.parametrize("family", ["model", "dataclass", "plain", "attrs", "struct"])
 @pytest.mark.parametrize("added", [{}, {"tip": 7}])
 def test_an_instance_of_a_subclass_keeps_its_class(family, added):
-    base = dataclasses.make_dataclass("Base", [("cents", int)]) if "plain" in family else version(family, "Base")
+    base = version(family, "Base")
     define = {"attrs": attrs.define, "model": lambda kind: kind, "struct": lambda kind: kind}.get(family, dataclass)
     older = define(type("Older", (base,), {"__annotations__": dict.fromkeys(added, int), **dict.fromkeys(added, 0)}))
     sent = older(cents=5, **added)
@@ -392,6 +392,42 @@ T = TypeVar("T")
 
 class Page(pydantic.BaseModel, Generic[T]):
     item: T
+
+
+@dataclass
+class Result(Generic[T]):
+    value: T
+
+
+@dataclass
+class Declined(Result[Decimal]):
+    pass
+
+
+@dataclass
+class Late(Declined):
+    days: int = 0
+
+
+@dataclass
+class Pending(Result[T]):
+    pass
+
+
+class LastPage(Page[T], Generic[T]):
+    pass
+
+
+class PriceList(Page[Decimal]):
+    pass
+
+
+def test_a_subclass_of_a_generic_class_keeps_its_class_and_type_arguments():
+    price = Decimal("1.10")
+    for sent in (Result(price), Declined(price), Late(price, 3), Pending(price)):
+        assert list(routes(sent, Result[Decimal])) == [sent] * 4
+    for sent in (Page[Decimal](item=price), LastPage[Decimal](item=price), PriceList(item=price)):
+        assert [(type(one), one) for one in routes(sent, Page[Decimal])] == [(type(sent), sent)] * 4
 
 
 class Invoice(pydantic.BaseModel):
@@ -619,6 +655,8 @@ def version(family, name="Order", **defaults):
         self.cents *= 100
 
     body = {"__annotations__": dict.fromkeys(["cents", *defaults], int), **defaults}
+    if family == "plain":
+        return dataclass(type(name, (), body))
     if family == "model":
         body["__annotations__"]["cents"] = after(int, to_cents)
         return type(name, (pydantic.BaseModel,), body)
@@ -640,6 +678,15 @@ def test_a_field_that_may_have_been_renamed_is_refused(family):
     added = payload.decode(stored, version(family, tip=0, spare=0, fee=3))
     assert (added.cents, added.tip, added.fee) == (500, 7, 3)
     assert payload.decode(stored, version(family, spare=0)).cents == 500
+
+
+def test_a_renamed_field_of_a_class_without_code_is_refused_too():
+    old = version("plain", tip=0)
+    stored = signature(list[old]).encode_arguments([[old(cents=5, tip=7)]])
+    with pytest.raises(PayloadError, match="lost the field `tip` and gained `gratuity`"):
+        signature(list[version("plain", gratuity=0)]).decode_arguments(stored)
+    (((added,),), _) = signature(list[version("plain", tip=0, fee=3)]).decode_arguments(stored)
+    assert (added.cents, added.tip, added.fee) == (5, 7, 3)
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow"])

@@ -184,7 +184,20 @@ def fields(hint: Any) -> dict[str, Any]:
     else:
         hints = typing.get_type_hints(kind, include_extras=True)
     given = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
-    return {name: _substitute(hints.get(name, Any), given) for name in field_names(kind)}
+    found = {name: _substitute(hints.get(name, Any), given) for name in field_names(kind)}
+    for base in () if is_model(kind) else vars(kind).get("__orig_bases__", kind.__bases__):
+        if is_record(class_of(base)) and issubclass(class_of(base), typing.Generic):
+            unbound = typing.get_type_hints(class_of(base), include_extras=True)
+            inherited = [name for name in found if name in unbound and hints[name] == unbound[name]]
+            found |= {name: one for name, one in fields(_substitute(base, given)).items() if name in inherited}
+    return found
+
+
+def generic_parts(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Any, ...]]:
+    """The class without type arguments, those arguments, and the parameters that are still open."""
+    if known := getattr(hint, "__pydantic_generic_metadata__", None):
+        return known["origin"] or hint, known["args"], known["parameters"]
+    return class_of(hint), get_args(hint), getattr(hint, "__parameters__", ())
 
 
 @functools.lru_cache(1024)

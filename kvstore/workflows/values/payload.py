@@ -36,6 +36,7 @@ from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.reader import Noted, Reader, Renamed, unwrap, with_typed_keys
 from kvstore.workflows.values.writer import Writer
 
+NOTED_BYTES_MAX = 2_048  # above this, instances that need no notes get none: msgspec alone is many times faster
 _SUPPORTED = (
     "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, a msgspec.Struct or a pydantic "
     "model, or pass a converter"
@@ -155,7 +156,7 @@ class Payloads:
             data = msgspec.msgpack.encode(value)
         except TypeError:
             return Writer(self.converter, zones=self.rules, classes=True).write(value)
-        classes = _needs_classes(value, hint)
+        classes = _needs_classes(value, hint, small=self.rules and len(data) <= NOTED_BYTES_MAX)
         if classes or (self.rules and _TIMESTAMP.search(data)):
             with suppress(TypeError, RecursionError):  # only msgspec can store a dataclass as the key of a dict
                 return Writer(self.converter, zones=self.rules, classes=classes).write(value)
@@ -236,8 +237,8 @@ def _codec_failed(problem: str) -> NoReturn:
     raise CodecError(problem)
 
 
-def _needs_classes(value: object, hint: Any) -> bool:
-    """Whether the reader may have to choose a member of a union, or to notice an instance of a subclass."""
+def _needs_classes(value: object, hint: Any, *, small: bool) -> bool:
+    """Whether the reader may have to choose a member of a union, or to notice a subclass or a renamed field."""
     if hint is Any or value is None or type(value) in (str, int, bool, float):
         return False
     try:
@@ -246,7 +247,7 @@ def _needs_classes(value: object, hint: Any) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or shape.active or shape.has_subclasses
+    return not shape.native or shape.active or shape.has_subclasses or (small and bool(shape.records))
 
 
 def _refuse_problem(shape: hints.Shape, what: str) -> None:

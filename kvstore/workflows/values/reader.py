@@ -140,13 +140,16 @@ class Reader:
         return plan.kind(**found)
 
     def _own_class(self, note: Note, hint: Any) -> Any:
-        """An instance of a subclass keeps its class, if this process has that. Generic classes follow their hint."""
-        if not note.whole or get_args(hint) or hint.__name__ not in note.classes[1:] or "[" in note.classes[0]:
+        """An instance of a subclass keeps its class, if this process has that. Type arguments come from the hint."""
+        base, arguments, _ = hints.generic_parts(hint)
+        name, *bases = (one.partition("[")[0] for one in note.classes or ("",))
+        if not note.whole or name == base.__name__ or base.__name__ not in bases:
             return hint
-        loaded = (one for one in snapshots.subclasses(hint) if one.__name__ == note.classes[0])
-        own = next((one for one in loaded if hints.package_of(one) == note.package), hint)
-        self.validated |= own is hint  # another worker may have loaded it
-        return own
+        for own in snapshots.subclasses(base):
+            if (own.__name__, hints.package_of(own)) == (name, note.package):
+                return own[arguments] if arguments and len(arguments) == len(hints.generic_parts(own)[2]) else own
+        self.validated = True  # another worker may have loaded it
+        return hint
 
     def _was_renamed(self, node: Noted, plan: Plan) -> bool:
         """Whether the instance has the fields of this class, and the application no longer has its own class."""
@@ -374,8 +377,9 @@ def _expect(value: Any, *kinds: type) -> Any:
 
 
 def _strip(node: Any, records: tuple[type, ...] = ()) -> Any:
-    if records:
+    if records and isinstance(node, Noted):
         _check_subclass(node, records)
+        _check_renamed(node, records)
     if isinstance(value := unwrap(node), dict):
         return {_strip(key): _strip(one, records) for key, one in value.items()}
     return type(value)(_strip(one, records) for one in value) if isinstance(value, list | tuple) else value
@@ -393,6 +397,15 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
                 raise _LosesFields(
                     f"{own} would lose `{lost[0]}` as a {kind.__name__}: import {own}, or add it to the hint"
                 )
+
+
+def _check_renamed(node: Noted, records: tuple[type, ...]) -> None:
+    """For an instance that msgspec reads, which would give a renamed field its default."""
+    own = [one for one in records if (one.__name__, hints.package_of(one)) == (node.note.classes[0], node.note.package)]
+    if len(own) == 1:
+        stored, others = _by_field(node, plan := plan_of(own[0]))
+        if others and (gained := _gained(stored, plan, node.note)):
+            _migrate(stored, others, gained, plan)
 
 
 def _is_instance(note: Note, kind: Any) -> bool:

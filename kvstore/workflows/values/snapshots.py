@@ -102,7 +102,7 @@ def class_by_name(module: str, name: str) -> type | None:
     return found if isinstance(found, type) else None
 
 
-def subclasses(base: type) -> Iterator[type]:
+def subclasses(base: type) -> Iterator[Any]:
     stack, seen = [base], set[int]()
     while stack:
         if id(kind := stack.pop()) not in seen and STAND_IN not in vars(kind):
