@@ -15,6 +15,7 @@ from jepsen.sim.wire import dial
 from kvstore.base.errors import Code
 from kvstore.base.resume_token import decode_token, encode_token
 from kvstore.service.watch import hub
+from kvstore.service.watch.source import Source
 from kvstore.service.watch.watcher import WATCH_BYTES
 from kvstore.wire import stream
 from kvstore.wire.events import Tracker
@@ -263,7 +264,14 @@ def test_a_watched_shard_hibernates(monkeypatch):
     run(scenario, nodes=3)
 
 
-def test_a_new_watch_of_a_busy_shard_needs_no_catching_up():
+def test_a_new_watch_of_a_busy_shard_needs_no_catching_up(monkeypatch):
+    async def slow_read(*arguments, read=Source.revision):
+        revision = await read(*arguments)
+        await asyncio.sleep(0.01)  # a loaded node applies more entries before the reader's turn
+        return revision
+
+    monkeypatch.setattr(Source, "revision", slow_read)
+
     async def scenario(world):
         async def write(key):
             while True:
