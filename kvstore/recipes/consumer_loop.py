@@ -176,6 +176,9 @@ class _Slots:
                 message.handling.overdue = message.handling.abandoned = True
                 if not self._threads:
                     handling.cancel()
+                    await first(handling, timeout=CLEANUP_SECONDS)
+                    if not handling.done():
+                        self._warn(message, "ignores its cancellation, and keeps its slot and claim until it ends")
                     await first(handling)
                 elif timed_out:
                     overran = handling

@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
+from unittest import TestCase
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -322,6 +323,20 @@ async def test_a_handler_that_exceeds_its_timeout_fails_and_is_counted(cluster, 
     assert (await queue.dead_letters())[0].error == "TimeoutError: the handler took longer than 5 s"
     outcomes = [sample(registry, "messages_total", outcome=one) for one in ("acknowledged", "retried", "dead", "lost")]
     assert (outcomes, sample(registry, "timeouts_total"), sample(registry, "slots")) == ([2, 1, 1, 0], 2, 0)
+
+
+@simulated
+async def test_a_handler_that_ignores_its_cancellation_is_reported(cluster, kv):
+    async def handle(message):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(3600)
+        await asyncio.sleep(20)
+
+    queue = await filled(kv, max_attempts=1)
+    with TestCase().assertLogs("kvstore.recipes.queue", "WARNING") as logged:
+        async with queue.consume(handle, timeout=1):
+            await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+    assert "ignores its cancellation" in logged.output[0]
 
 
 def test_threads_that_exceed_the_timeout_are_replaced_within_a_bound():
