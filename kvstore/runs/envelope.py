@@ -36,6 +36,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     loose: tuple[str, ...] = ()  # fields whose values differ from their hints, and are read by their own notes
     state: bytes = b""  # snapshots by name: the attributes and fields whose classes no hint describes
     remade: tuple[str, ...] = ()  # the attributes and fields that only the instance's class can make again
+    layouts: tuple[tuple[str, ...], ...] = ()  # as a payload's only note: the name and keys of each hinted class
     root: Note | None = None  # of the value inside a root model
 
 
@@ -96,6 +97,11 @@ def unpack(payload: bytes) -> tuple[bytes, dict[int, Note]]:
     distinct = dict(enumerate(stored.distinct))
     places = zip(itertools.accumulate(stored.gaps), stored.indexes, strict=True)
     return body, {place: distinct[index] for place, index in places if index in distinct}
+
+
+def layouts(notes: bytes) -> tuple[tuple[str, ...], ...]:
+    distinct = msgpack.decode(notes, type=_Notes).distinct
+    return distinct[0].layouts if distinct else ()
 
 
 def load(payload: bytes) -> Any:

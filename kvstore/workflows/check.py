@@ -34,7 +34,7 @@ READS_MAX = 3
 STUCK_MAX = 3  # runs of one version, each of which takes seconds
 _ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
 
-Kind = Literal["pause", "fail", "missing", "reject"]
+Kind = Literal["pause", "fail", "missing", "reject", "swap"]
 Finding = tuple[Kind, str]
 
 
@@ -42,7 +42,7 @@ Finding = tuple[Kind, str]
 class RunProblem:
     id: str
     name: str
-    kind: Kind  # the run would pause, fail or reject an unread signal, or its workflow or version is missing
+    kind: Kind  # the run would pause, fail, reject an unread signal or swap results, or its code is missing
     reason: str
 
 
@@ -162,6 +162,8 @@ class _Checker:
         replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
         try:
             replay.start(functools.partial(workflow.execute, contents.input or b""))
+            if replay.swap:
+                return "swap", replay.swap
             if replay.error is None:
                 return _rejection(replay, contents)
             if any(one.kind in _ENDINGS for one in entries.values()):

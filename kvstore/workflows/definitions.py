@@ -35,7 +35,7 @@ from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest, limit_of
 from kvstore.workflows.values import failures
-from kvstore.workflows.values.copies import copy_arguments
+from kvstore.workflows.values.copies import checksum, copy_arguments
 from kvstore.workflows.values.payload import Payloads, Signature
 
 P = ParamSpec("P")
@@ -277,7 +277,8 @@ class Step(_Definition, Generic[P, R]):
             self.signature.check_step(replay.payloads)
         except PayloadError as error:
             replay.refuse(f"{error}. Then retry the run")
-        entry = await replay.call(kind, self.name, invocation)
+        arguments = 0 if replay.payloads.codec else checksum(invocation.args, invocation.kwargs)
+        entry = await replay.call(kind, self.name, invocation, arguments=arguments)
         if entry.status == "failed" and entry.error:
             raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error, replay), entry)
         return cast(R, self._result(replay, entry))

@@ -89,5 +89,9 @@ def signals_unread(run: Run, what: str, signals: Sequence[Message]) -> None:
         log.warning(text, run.id, what, len(signals), names, extra=fields(run.id, run.name))
 
 
+def calls_swapped(run: Run, problem: str) -> None:
+    log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
+
+
 def _quoted(failure: Failure) -> str:
     return f"{repr(failure.type)[1:-1]}({failure.message!r})"

@@ -1,6 +1,8 @@
 """`Worker.check` reports what a deployment would do to unfinished runs, and changes nothing."""
 
+import asyncio
 import logging
+from unittest import TestCase
 
 from kvstore.workflows import Worker, compensate, current, sleep, step, wait_signal, workflow
 from tests.workflows.simulated import job, reach, simulated, work
@@ -45,6 +47,34 @@ async def test_each_kind_of_change_is_reported_without_any_effect(cluster, kv, r
     assert await verdicts(kv, deployed("raise", on_error="pause")) == {"waiting": "pause", "pending": "pause"}
     assert await verdicts(kv, deployed(version=2)) == {"waiting": "missing"}
     assert [item async for item in kv.scan(prefix="")] == before
+
+
+@simulated
+async def test_calls_of_one_step_that_change_places_are_reported(cluster, kv, runs):
+    def calling(*calls):
+        @step
+        async def price(item):
+            return item.get("cents")
+
+        @workflow
+        async def order():
+            await asyncio.gather(*map(price, calls))
+            await wait_signal("go")
+
+        return order
+
+    net, tax, free, gift = {"cents": 100}, {"cents": 19}, {"name": "free"}, {"name": "gift"}
+    async with Worker(kv, [calling(net, tax, free, gift)]):
+        await reach(cluster, runs, await runs.start("order", id="a"), "waiting")
+    assert await verdicts(kv, calling(net, tax, gift, free)) == {}  # their results are equal
+    assert await verdicts(kv, calling(net | {"time": 1}, tax, free, gift)) == {}
+    swapped = calling(tax, net, free, gift)
+    assert await verdicts(kv, swapped) == {"a": "swap"}
+    with TestCase().assertLogs("kvstore.workflows.worker", "WARNING") as logged:
+        async with Worker(kv, [swapped]):
+            await runs.signal("a", "go")
+            await runs.result("a")
+    assert "run 'a' does not replay as it ran: step 'price' at position 1.1" in logged.output[0]
 
 
 @simulated

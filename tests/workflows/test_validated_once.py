@@ -681,12 +681,17 @@ def test_a_field_that_may_have_been_renamed_is_refused(family):
 
 
 def test_a_renamed_field_of_a_class_without_code_is_refused_too():
-    old = version("plain", tip=0)
-    stored = signature(list[old]).encode_arguments([[old(cents=5, tip=7)]])
-    with pytest.raises(PayloadError, match="lost the field `tip` and gained `gratuity`"):
-        signature(list[version("plain", gratuity=0)]).decode_arguments(stored)
-    (((added,),), _) = signature(list[version("plain", tip=0, fee=3)]).decode_arguments(stored)
-    assert (added.cents, added.tip, added.fee) == (5, 7, 3)
+    old, renamed, extended = (version("plain", **fields) for fields in ({"tip": 0}, {"fee": 0}, {"tip": 0, "fee": 3}))
+    renamed.__module__, sent = "moved", [old(cents=5, tip=7)] * 500
+    for write, read in (
+        (lambda one: one.encode_arguments([sent]), lambda one, data: one.decode_arguments(data)[0][0]),
+        (lambda one: one.encode_result(sent), lambda one, data: one.decode_result(data)),
+        (lambda _: payload.encode(sent), lambda one, data: one.decode_result(data)),
+    ):
+        stored = write(signature(list[old]))
+        with pytest.raises(PayloadError, match="lost the field `tip` and gained `fee`"):
+            read(signature(list[renamed]), stored)
+        assert read(signature(list[extended]), stored) == [extended(5, 7, 3)] * 500
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow"])

@@ -74,7 +74,7 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
 
     SIGTERM or Ctrl-C lets running steps finish, and hands the runs to other workers. A second signal ends the wait.
 
-    --check exits with 1 if a run would pause, newly fail or reject an unread signal, or if its version is missing.
+    --check exits with 1 if a run would pause, newly fail, swap results or reject a signal, or lacks its version.
     """
     target = target_of(click.get_current_context())
     if not (check or options["debug"]):  # before the modules load, which may hand the streams to loggers of their own

@@ -17,6 +17,7 @@ _VERDICTS = {
     "fail": "would fail",
     "missing": "would not run",
     "reject": "would reject a signal",
+    "swap": "would swap results",
 }
 
 

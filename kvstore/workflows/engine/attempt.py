@@ -63,10 +63,12 @@ class Attempt:
         last = journal.entries.get(call.position)
         started_at, number = (last.started_at, last.attempts + 1) if last else (journal.now(), 1)
         self._entry = Entry(
-            call.position, call.kind, call.name, "completed", started_at, attempts=number, after=call.after
+            *(call.position, call.kind, call.name, "completed", started_at),
+            attempts=number,
+            after=call.after,
+            error=last.error if last else None,
+            arguments=call.arguments,
         )
-        if last is not None:
-            self._entry = replace(self._entry, error=last.error)
         run = journal.run
         key = digest(run, call.position, call.name)
         self._progress = AttemptProgress(journal, call.position, key, lambda: stopping() or call.future.done())

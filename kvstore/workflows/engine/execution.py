@@ -172,6 +172,8 @@ class Execution:
     def _recover(self) -> None:
         self._replay.pauses_on_error = self._workflow.on_error == "pause"
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
+        if self._replay.swap:
+            logs.calls_swapped(self._run, self._replay.swap)
         self._collect(replayed=True)
         if self._run.claims > self._run.clean_claim + 1:
             now = self._journal.now()

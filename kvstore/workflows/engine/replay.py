@@ -44,6 +44,7 @@ class Call:
     future: asyncio.Future[Entry]
     after: int  # see Entry
     hint: Any = Any  # of a signal's value
+    arguments: int = 0  # see Entry
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
@@ -98,6 +99,8 @@ class Replay(Scheduler):
         self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
         self.rules = rules_of(run, entries)
         self.payloads = payloads.under(self.rules)
+        self.swap = ""  # describes the first call that has taken the place of another
+        self._by_arguments: dict[tuple[str, int], Entry] = {}
         self.required = ""  # why older workers must not continue the run
         self.run = run
         self._entries = entries
@@ -158,7 +161,9 @@ class Replay(Scheduler):
         vars(self).pop("_main", None)
         self.error = None
 
-    def call(self, kind: str, name: str, request: Any = None, hint: Any = Any) -> asyncio.Future[Entry]:
+    def call(
+        self, kind: str, name: str, request: Any = None, hint: Any = Any, arguments: int = 0
+    ) -> asyncio.Future[Entry]:
         future = self.create_future()
         if self.problem is not None or self._unloaded:
             return future
@@ -169,6 +174,8 @@ class Replay(Scheduler):
             if (entry.kind, entry.name) != (kind, name):
                 found = f"the journal has {label(entry.kind, entry.name)} at position {position}"
                 self.refuse(f"{found}, but the code calls {label(kind, name)}. {ADVICE}", NonDeterminism)
+            if entry.arguments not in (0, arguments):
+                self._note_swap(entry, arguments)
             if not entry.order:
                 self._unreached.pop(position, None)
             if kind == "compensation" and entry.status != "waiting":
@@ -177,7 +184,7 @@ class Replay(Scheduler):
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future, self.order, hint)
+        call = self.pending[position] = Call(position, kind, name, request, future, self.order, hint, arguments)
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
@@ -279,6 +286,17 @@ class Replay(Scheduler):
             branch.within = waiting, caller
             self._branches[asyncio.current_task(self)] = branch
             self._created += 1
+
+    def _note_swap(self, entry: Entry, arguments: int) -> None:
+        """Arguments may differ harmlessly, as a timestamp does. Those of another call show a changed order."""
+        if not self._by_arguments:
+            self._by_arguments = {(one.name, one.arguments): one for one in self._entries.values() if one.arguments}
+        other = self._by_arguments.get((entry.name, arguments))
+        if other is not None and (other.status, other.value) != (entry.status, entry.value) and not self.swap:
+            self.swap = (
+                f"{label(entry.kind, entry.name)} at position {entry.position} has the arguments that the journal has "
+                f"at position {other.position}, so it gets the result of another call. Restore the order of the calls"
+            )
 
     def _abandon(self, position: str) -> None:
         if (call := self.pending.pop(position, None)) is not None:

@@ -16,6 +16,7 @@ import inspect
 import io
 import logging
 import types
+import zlib
 from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import Iterable
 from contextlib import suppress
@@ -36,6 +37,7 @@ _CONSTANTS = (
 )
 _CONTAINERS = (list, tuple, dict, set, frozenset, deque, ChainMap, UserDict, UserList, types.SimpleNamespace)
 _RESOURCE_PACKAGES = frozenset({"asyncio", "_asyncio", "concurrent", "multiprocessing", "queue", "threading"})
+_DATA = msgspec.msgpack.Encoder(enc_hook=lambda value: vars(value) if declares_fields(type(value)) else None)
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -48,6 +50,14 @@ def copy_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], rules: int) ->
         raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
     one = _Copier(values).copy if rules else _copy_under_rules_0
     return tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
+
+
+def checksum(args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    """Of the data among the arguments, or 0."""
+    try:
+        return zlib.crc32(_DATA.encode((args, kwargs)))
+    except Exception:  # such as a cycle, or a number that is too large
+        return 0
 
 
 def shared_under_rules_0(values: Iterable[Any]) -> bool:

@@ -17,9 +17,9 @@ import reprlib
 import typing
 import zlib
 from collections import abc
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from functools import cached_property, partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple, NoReturn, Protocol
 
@@ -33,10 +33,10 @@ from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
 from kvstore.workflows.values import hints
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
-from kvstore.workflows.values.reader import Noted, Reader, Renamed, unwrap, with_typed_keys
+from kvstore.workflows.values.instances import plan_of
+from kvstore.workflows.values.reader import Noted, Reader, Renamed, check_layout, unwrap, with_typed_keys
 from kvstore.workflows.values.writer import Writer
 
-NOTED_BYTES_MAX = 2_048  # above this, instances that need no notes get none: msgspec alone is many times faster
 _SUPPORTED = (
     "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, a msgspec.Struct or a pydantic "
     "model, or pass a converter"
@@ -156,15 +156,16 @@ class Payloads:
             data = msgspec.msgpack.encode(value)
         except TypeError:
             return Writer(self.converter, zones=self.rules, classes=True).write(value)
-        classes = _needs_classes(value, hint, small=self.rules and len(data) <= NOTED_BYTES_MAX)
+        classes = _needs_classes(value, hint)
         if classes or (self.rules and _TIMESTAMP.search(data)):
             with suppress(TypeError, RecursionError):  # only msgspec can store a dataclass as the key of a dict
                 return Writer(self.converter, zones=self.rules, classes=classes).write(value)
-        return data
+        return _with_layouts(data, hint) if self.rules else data
 
     def read(self, data: bytes | Node, hint: Any, what: str) -> tuple[Any, bool]:
         """As `decode`, without the codec. Also returns whether validators or default factories may have run."""
-        try:
+        with _reading(what, hint):
+            data = data if isinstance(data, Node) else _without_layouts(data, hint)
             try:
                 return self._read(data, hint)
             except Exception:
@@ -173,11 +174,6 @@ class Payloads:
                 if not self.rules or (typed := with_typed_keys(node.value, hint)) == node.value:
                     raise
                 return self._read(Node(typed, node.whole), hint)
-        except Exception as error:  # from validators and the converter, too
-            problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}"
-            if isinstance(error, Renamed) and (run := _calling_run()) is not None:
-                run.refuse(f"{problem}. Then retry the run")  # it must not fall back on the data that was sent
-            raise PayloadError(problem) from None
 
     def _read(self, data: bytes | Node, hint: Any) -> tuple[Any, bool]:
         if not isinstance(data, Node):
@@ -237,8 +233,8 @@ def _codec_failed(problem: str) -> NoReturn:
     raise CodecError(problem)
 
 
-def _needs_classes(value: object, hint: Any, *, small: bool) -> bool:
-    """Whether the reader may have to choose a member of a union, or to notice a subclass or a renamed field."""
+def _needs_classes(value: object, hint: Any) -> bool:
+    """Whether the reader may have to choose a member of a union, or to notice an instance of a subclass."""
     if hint is Any or value is None or type(value) in (str, int, bool, float):
         return False
     try:
@@ -247,7 +243,43 @@ def _needs_classes(value: object, hint: Any, *, small: bool) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or shape.active or shape.has_subclasses or (small and bool(shape.records))
+    return not shape.native or shape.active or shape.has_subclasses
+
+
+def _with_layouts(data: bytes, hint: Any) -> bytes:
+    """msgspec stores instances as bare maps, in which a renamed field would look like an absent one."""
+    with suppress(*_ERRORS):
+        if hint is not Any and hint is not _UNKNOWN and (records := hints.shape(hint).records):
+            msgspec.msgpack.decode(data)  # release 0.4.0 reads a payload with notes in this way
+            return envelope.join(data, _layouts(records))
+    return data
+
+
+@lru_cache(1024)
+def _layouts(records: tuple[type, ...]) -> bytes:
+    layouts = tuple((one.__name__, *plan_of(one).keys.values()) for one in records)
+    return envelope.pack({0: envelope.Note(layouts=layouts)})
+
+
+def _without_layouts(data: bytes, hint: Any) -> bytes:
+    """Raises Renamed."""
+    body, notes = envelope.split(data)
+    if not notes or not (layouts := envelope.layouts(notes)):
+        return data
+    for name, *keys in layouts:
+        check_layout(name, keys, hints.shape(hint).records)
+    return body
+
+
+@contextmanager
+def _reading(what: str, hint: Any) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # from validators and the converter, too
+        problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}"
+        if isinstance(error, Renamed) and (run := _calling_run()) is not None:
+            run.refuse(f"{problem}. Then retry the run")  # it must not fall back on the data that was sent
+        raise PayloadError(problem) from None
 
 
 def _refuse_problem(shape: hints.Shape, what: str) -> None:
@@ -317,6 +349,9 @@ class Signature:
         return payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
 
     def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[Arguments, bool]:
+        if data.startswith(envelope.NOTED):
+            with _reading(self._input, self._all_parameters):
+                data = _without_layouts(data, self._all_parameters)
         bound, validated = self._bind(*self._split(data, payloads)), False
 
         def read(name: str, raw: bytes | Node) -> Any:

@@ -50,6 +50,13 @@ class _LosesFields(ValueError):
 class Renamed(_LosesFields):
     """The class has both lost and gained fields since the instance was stored."""
 
+    def __init__(self, plan: Plan, lost: str, gained: str) -> None:
+        remedy = f', or set `{gained}` in a `mode="before"` model validator' if plan.base_model else ""
+        super().__init__(
+            f"{plan.kind.__name__} has lost the field `{lost}` and gained `{gained}`, which may be its new name. "
+            f"Restore `{lost}`{remedy}"
+        )
+
 
 class Reader:
     """`whole` is whether the payload has instances that were stored whole."""
@@ -358,12 +365,7 @@ def _migrate(stored: dict[str, Any], others: dict[Any, Any], gained: list[str], 
         for name in moved.keys() & gained:  # a value that has only moved keeps its notes, and is not validated again
             stored[name] = next((one for one in others.values() if _strip(one) == moved[name]), moved[name])
     if stored.keys().isdisjoint(gained) and not plan.allows_extras:
-        lost = next(iter(others))
-        remedy = f', or set `{gained[0]}` in a `mode="before"` model validator' if plan.base_model else ""
-        raise Renamed(
-            f"{plan.kind.__name__} has lost the field `{lost}` and gained `{gained[0]}`, which may be its new name. "
-            f"Restore `{lost}`{remedy}"
-        )
+        raise Renamed(plan, next(iter(others)), gained[0])
 
 
 def _listed(members: abc.Sequence[Any]) -> str:
@@ -400,12 +402,18 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
 
 
 def _check_renamed(node: Noted, records: tuple[type, ...]) -> None:
-    """For an instance that msgspec reads, which would give a renamed field its default."""
-    own = [one for one in records if (one.__name__, hints.package_of(one)) == (node.note.classes[0], node.note.package)]
-    if len(own) == 1:
-        stored, others = _by_field(node, plan := plan_of(own[0]))
-        if others and (gained := _gained(stored, plan, node.note)):
-            _migrate(stored, others, gained, plan)
+    """For an instance that msgspec reads."""
+    if node.note.package and isinstance(node.value, dict):
+        check_layout(node.note.classes[0], [*node.value, *node.note.unset], records)
+
+
+def check_layout(name: str, keys: abc.Collection[Any], records: tuple[type, ...]) -> None:
+    """Raises Renamed if the class of this name has both lost and gained fields since it had these keys."""
+    if len(own := [one for one in records if one.__name__ == name]) == 1:
+        plan = plan_of(own[0])
+        lost = [key for key in keys if key not in (*plan.keys, *plan.keys.values(), *plan.tag)]
+        if lost and (gained := [field for field, key in plan.keys.items() if key not in keys and field not in keys]):
+            raise Renamed(plan, lost[0], gained[0])
 
 
 def _is_instance(note: Note, kind: Any) -> bool:
