@@ -8,7 +8,7 @@ import itertools
 import re
 import threading
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from random import Random
@@ -692,6 +692,9 @@ def test_a_renamed_field_of_a_class_without_code_is_refused_too():
         with pytest.raises(PayloadError, match="lost the field `tip` and gained `fee`"):
             read(signature(list[renamed]), stored)
         assert read(signature(list[extended]), stored) == [extended(5, 7, 3)] * 500
+    stored = signature(tuple[old, datetime]).encode_result((sent[0], datetime(2027, 1, 1, tzinfo=UTC)))
+    with pytest.raises(PayloadError, match="lost the field `tip`"):
+        signature(tuple[renamed, datetime]).decode_result(stored)
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow"])

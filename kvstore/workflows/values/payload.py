@@ -156,11 +156,15 @@ class Payloads:
             data = msgspec.msgpack.encode(value)
         except TypeError:
             return Writer(self.converter, zones=self.rules, classes=True).write(value)
-        classes = _needs_classes(value, hint)
-        if classes or (self.rules and _TIMESTAMP.search(data)):
-            with suppress(TypeError, RecursionError):  # only msgspec can store a dataclass as the key of a dict
-                return Writer(self.converter, zones=self.rules, classes=classes).write(value)
-        return _with_layouts(data, hint) if self.rules else data
+        classes, records = _needs_classes(value, hint), _records(hint) if self.rules else ()
+        # Only msgspec can store a dataclass as the key of a dict, or read one there.
+        with suppress(TypeError, RecursionError, msgspec.DecodeError):
+            if classes or (self.rules and _TIMESTAMP.search(data)):
+                return Writer(self.converter, zones=self.rules, classes=classes or bool(records)).write(value)
+            if records:
+                msgspec.msgpack.decode(data)  # release 0.4.0 reads a payload with notes in this way
+                return envelope.join(data, _layouts(records))
+        return data
 
     def read(self, data: bytes | Node, hint: Any, what: str) -> tuple[Any, bool]:
         """As `decode`, without the codec. Also returns whether validators or default factories may have run."""
@@ -246,17 +250,17 @@ def _needs_classes(value: object, hint: Any) -> bool:
     return not shape.native or shape.active or shape.has_subclasses
 
 
-def _with_layouts(data: bytes, hint: Any) -> bytes:
-    """msgspec stores instances as bare maps, in which a renamed field would look like an absent one."""
+def _records(hint: Any) -> tuple[type, ...]:
+    """The hinted classes with fields. None if there is a `Raw`, which cannot be read from a payload with notes."""
     with suppress(*_ERRORS):
-        if hint is not Any and hint is not _UNKNOWN and (records := hints.shape(hint).records):
-            msgspec.msgpack.decode(data)  # release 0.4.0 reads a payload with notes in this way
-            return envelope.join(data, _layouts(records))
-    return data
+        if hint is not Any and hint is not _UNKNOWN and "Raw" not in (shape := hints.shape(hint)).named:
+            return shape.records
+    return ()
 
 
 @lru_cache(1024)
 def _layouts(records: tuple[type, ...]) -> bytes:
+    """msgspec stores instances as bare maps, in which a renamed field would look like an absent one."""
     layouts = tuple((one.__name__, *plan_of(one).keys.values()) for one in records)
     return envelope.pack({0: envelope.Note(layouts=layouts)})
 
