@@ -236,9 +236,10 @@ class _Slots:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
+            return error
+        finally:
             if not self._threads:
                 repair_async_connections()
-            return error
         return None
 
     async def _keep_hidden(self, message: Message) -> None:

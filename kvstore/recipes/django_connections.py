@@ -30,11 +30,12 @@ def recycled_connections() -> Iterator[None]:
 
 
 def repair_async_connections() -> None:
-    """Call this on the event loop after async work has failed.
+    """Call this on the event loop after async work.
 
     All tasks share one thread for Django's queries. So this closes only broken connections, and does not wait for it.
     """
-    if _database() is not None and (loop := asyncio.get_running_loop()) not in _repairing:
+    loop = asyncio._get_running_loop() if _database() is not None else None
+    if loop is not None and loop not in _repairing and not getattr(loop, "simulated", False):
         _repairing.add(loop)
         repair = sys.modules["asgiref.sync"].sync_to_async(_close_broken)
         spawn(repair()).add_done_callback(lambda _: _repairing.discard(loop))
@@ -57,5 +58,7 @@ def _close_old() -> None:
 
 def _close_broken() -> None:
     for connection in _database().connections.all():
-        if connection.connection is not None and not connection.is_usable():
-            connection.close()
+        if connection.errors_occurred and connection.connection is not None:
+            connection.errors_occurred = False
+            if not connection.is_usable():
+                connection.close()

@@ -206,17 +206,24 @@ def execute():
     connection.is_usable = lambda: False  # SQLite's backend never checks
 
 async def query(*_):
-    await execute()
+    try:
+        await execute()
+    except django.db.Error:
+        return False
     handled.release()
+    return True
+
+async def handle(message):
+    assert await query()
 
 @workflow
 async def report():
-    await step(query, retries=1, backoff=0.01)()
+    assert await step(query)() or await step(query)()  # the step itself never fails
 
 async def main():
     async with Client(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
         queue = Queue(kv, "async reports", max_attempts=2, backoff=0.01)
-        async with queue.consume(query), asyncio.timeout(60):
+        async with queue.consume(handle), asyncio.timeout(60):
             for _ in range(3):
                 await worker.runs.result(await worker.runs.start(report))
                 await queue.enqueue("a")
@@ -259,20 +266,28 @@ async def test_a_hook_that_fails_at_its_exit_fails_a_success_and_replaces_no_err
     assert sorted(attempts) == [False, True, True]
 
 
-def test_a_step_does_not_begin_after_its_hook_has_outlasted_the_attempt(cluster):
-    events, release = [], threading.Event()
+@pytest.mark.parametrize(("blocks", "expected"), [("hook", ["rollback"]), ("step", ["charge", "rollback"])])
+def test_an_attempt_that_was_given_up_neither_begins_nor_commits(cluster, blocks, expected):
+    events, blocked, release = [], threading.Event(), threading.Event()
+
+    def block(where):
+        if where == blocks:
+            blocked.set()
+            release.wait()
 
     @contextmanager
     def around_step():
-        events.append("hook begins")
-        release.wait()
+        block("hook")
         try:
             yield
-        finally:
-            events.append("hook ends")
+        except Exception:
+            events.append("rollback")
+        else:
+            events.append("commit")
 
     @step
     def charge():
+        block("step")
         events.append("charge")
 
     @workflow
@@ -284,10 +299,10 @@ def test_a_step_does_not_begin_after_its_hook_has_outlasted_the_attempt(cluster)
     with cluster.sync_client() as kv, Worker(kv, [hasty], around_step=around_step) as worker:
         try:
             run_id = worker.runs.start(hasty)
-            eventually(lambda: events)
+            eventually(blocked.is_set)
             worker.runs.signal(run_id, "give up")
             worker.runs.result(run_id)
         finally:
             release.set()
-    eventually(lambda: "hook ends" in events)
-    assert events == ["hook begins", "hook ends"]
+        eventually(lambda: {"commit", "rollback"} & {*events})
+    assert events == expected

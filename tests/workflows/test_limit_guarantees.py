@@ -13,8 +13,8 @@ from kvstore.runs.gate_review import Review
 from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.workflows import RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
-from kvstore.workflows.engine import stops
+from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
+from kvstore.workflows.engine import execution, stops
 from tests.workflows.simulated import job, metric, reach, simulated, work
 from tests.workflows.test_limits import all_clean, gated, queued
 
@@ -273,32 +273,56 @@ def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options,
     simulate(main, seeds=1, faults=False)
 
 
-def test_a_cancelled_run_keeps_its_slot_while_its_thread_is_in_a_step(monkeypatch):
+@pytest.mark.parametrize("limited", ["workflow", "step"])
+@pytest.mark.parametrize("timeout", [None, 0.5])
+def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch):
     monkeypatch.setattr(stops, "THREAD_GRACE_MS", 0)
-    events, release = [], threading.Event()
+    events, release, limits = [], threading.Event(), {"workflow": {}, "step": {}, limited: {"concurrency": 1}}
 
-    @step
     def deploy(label):
         events.append(f"{label} begins")
         if label == "old":
             release.wait()
         events.append(f"{label} ends")
 
-    @workflow(concurrency=1)
+    @workflow(**limits["workflow"])
     async def rollout(label):
-        await deploy(label)
+        await step(deploy, retries=0, timeout=timeout if label == "old" else None, **limits["step"])(label)
 
     with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [rollout]) as worker:
         try:
-            old, new = worker.runs.start(rollout, "old"), worker.runs.start(rollout, "new")
+            old = worker.runs.start(rollout, "old")
             eventually(lambda: events)
-            worker.runs.cancel(old)
+            new = worker.runs.start(rollout, "new")
+            if timeout is None:
+                worker.runs.cancel(old)
+            eventually(lambda: metric(worker, "abandoned_threads"))
             with pytest.raises(TimeoutError):
                 worker.runs.result(new, timeout=0.5)
         finally:
             release.set()
         worker.runs.result(new)
     assert events == ["old begins", "old ends", "new begins", "new ends"]
+
+
+def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch):
+    monkeypatch.setattr(execution, "LONG_GRACE_MS", 100)
+    release = threading.Event()
+
+    @step(concurrency=1, timeout=0.1, retries=1, backoff=0)
+    def hang():
+        release.wait()
+
+    @workflow(concurrency=1)
+    async def flow():
+        await hang()
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [flow]) as worker:
+        try:
+            with pytest.raises(RunFailed, match="took longer"):
+                worker.runs.result(worker.runs.start(flow), timeout=60)
+        finally:
+            release.set()
 
 
 @simulated

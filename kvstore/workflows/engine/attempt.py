@@ -7,13 +7,14 @@ import concurrent.futures
 import inspect
 import math
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes.django_connections import recycled_connections, repair_async_connections
+from kvstore.recipes.tasks import spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
@@ -49,7 +50,7 @@ class _CancelArrived(Exception):
 
 
 class _Withdrawn(Exception):
-    """The step has seen that it is cancelled, so its outcome may be partial."""
+    """The attempt has been given up, or the step has seen that it is cancelled and its outcome may be partial."""
 
 
 class Attempt:
@@ -96,16 +97,13 @@ class Attempt:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
         return await within(self._variables, self._traced(self._commit()))
 
-    def after_thread(self, callback: Callable[[], object]) -> None:
-        """Call this once the attempt was cancelled. `callback` runs on the loop when no thread is inside the step."""
-        loop = asyncio.get_running_loop()
-
-        def ended(_: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(callback)
-
-        self._thread.cancel()
-        self._thread.add_done_callback(ended)
+    def after_thread(self, callback: Callable[[], object], limit: float | None) -> None:
+        """Call this once the attempt has ended. `callback` runs when no thread is inside the step, or after `limit`."""
+        if self._thread.cancel() or self._thread.done():
+            callback()
+        else:
+            returned = asyncio.wait([asyncio.wrap_future(self._thread)], timeout=limit)
+            spawn(returned).add_done_callback(lambda _: callback())
 
     async def _traced(self, work: Coroutine[Any, Any, E]) -> E:
         run, entry, outcome = self._journal.run, self._entry, "interrupted"
@@ -117,6 +115,8 @@ class Attempt:
             return result
         finally:
             self._awaited = None
+            if not self._step.threaded:
+                repair_async_connections()
             tracing.end(self._span, outcome)
 
     def _publish(self, name: str, value: bytes) -> None:
@@ -187,9 +187,7 @@ class Attempt:
         on_thread: AbstractContextManager[object] = _NOTHING
 
         def call() -> Any:
-            self._journal.check_lease()  # another worker may have completed this step
-            if self._awaited is None:  # a hook held the thread up, and compensations may have run since
-                raise TimeoutError(f"the attempt ended before step {step.name!r} could begin")
+            self._require_wanted()  # another worker may have completed this step, or a hook may have blocked
             with Unforked():
                 return step.function(*first, *args, **kwargs)
 
@@ -198,7 +196,9 @@ class Attempt:
                 return None
             try:
                 with recycled_connections(), on_thread:
-                    return call()
+                    result = call()
+                    self._require_wanted()
+                    return result
             finally:
                 self._thread.set_result(None)
 
@@ -216,8 +216,7 @@ class Attempt:
                             result = call() if thread is None else await thread
                             if inspect.isawaitable(result):
                                 result = await result
-            if progress.saw_cancellation:
-                raise _Withdrawn
+                    self._require_wanted()
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error
@@ -238,6 +237,12 @@ class Attempt:
                 CURRENT.set(previous)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
 
+    def _require_wanted(self) -> None:
+        """Invariant: a hook, which may commit the step's work, sees an exception if the outcome will be discarded."""
+        self._journal.check_lease()
+        if self._awaited is None or self._progress.saw_cancellation:
+            raise _Withdrawn
+
     def _hook(self) -> tuple[AbstractAsyncContextManager[object], AbstractContextManager[object]]:
         """What to enter on the event loop, and what on the step's thread."""
         if (around := self._supervisor.around_step) is None:
@@ -253,8 +258,6 @@ class Attempt:
         return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
 
     def _failed(self, error: Exception) -> Entry:
-        if not self._step.threaded:
-            repair_async_connections()
         entry = self._after_failure(error)
         assert entry.error is not None
         tracing.fail(self._span, entry.error)

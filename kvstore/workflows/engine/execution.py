@@ -34,7 +34,7 @@ from kvstore.workflows.engine.permits import Permit, Permits
 from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.engine.step_limits import StepLimits
-from kvstore.workflows.engine.stops import Stops
+from kvstore.workflows.engine.stops import LONG_GRACE_MS, Stops
 from kvstore.workflows.engine.waits import Waits
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
 from kvstore.workflows.metrics import Result, WorkerMetrics
@@ -87,6 +87,7 @@ class Execution:
         self._permits = Permits(limits, self._journal)
         self._ready: dict[Call, None] = {}  # steps that can start, unless their limits refuse them
         self._running: dict[Call, asyncio.Task[None]] = {}
+        self._threads: dict[Attempt, None] = {}  # of an exclusive run, even if abandoned. They keep it in memory
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
         self._orphans: list[Entry] = []  # children to cancel
@@ -293,14 +294,15 @@ class Execution:
             await journal.flush()
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
-        children_end = self._stops.children_end()
-        if self._replay.outcome is not None and children_end is None:
+        children_end, abandoned = self._stops.children_end(), bool(self._threads) and not self._running
+        held = children_end is not None or (abandoned and self._stops.waits_for_leftovers)
+        if self._replay.outcome is not None and not held:
             if self._replay.outcome.status == "pending":
                 return await self._continue(self._replay.outcome.result or b"")
             return await self._finish(self._replay.outcome, self._replay.error)
         self._permits.expire()
-        until, ready = self._next_time(children_end), () if children_end else self._ready
-        if not self._running:
+        until, ready = self._next_time(children_end), () if held else self._ready
+        if not (self._running or self._threads):
             now, draining = journal.now(), self._state is State.DRAINING
             if not self._interrupted:
                 run = replace(run, clean_claim=run.claims)
@@ -353,6 +355,8 @@ class Execution:
                 self._interrupted.discard(call)
                 attempt = self._new_attempt(call)
                 self._running[call] = task = self._loop.create_task(self._attempt(call, attempt))
+                if call.request.step.threaded and self._stops.exclusive:
+                    self._follow_thread(attempt, task)
                 if call.request.step.limit is not None:
                     task.add_done_callback(functools.partial(_give_back, permit, attempt))
         if transactional is None:
@@ -369,6 +373,14 @@ class Execution:
             self._attempted.appendleft((transactional, entry))  # its place in the order is already stored
             self._report(entry, began)
         return True
+
+    def _follow_thread(self, attempt: Attempt, task: asyncio.Task[None]) -> None:
+        def ended() -> None:
+            del self._threads[attempt]
+            self._changed.set()
+
+        self._threads[attempt] = None
+        task.add_done_callback(lambda _: attempt.after_thread(ended, LONG_GRACE_MS / 1000))
 
     async def _attempt(self, call: Call, attempt: Attempt) -> None:
         began = self._loop.time()
@@ -464,8 +476,5 @@ class Execution:
 
 
 def _give_back(permit: Permit, attempt: Attempt, task: asyncio.Task[None]) -> None:
-    """A thread keeps its slot if the workflow has merely stopped waiting for it. One that has timed out may hang."""
-    if task.cancelled():
-        attempt.after_thread(permit)
-    else:
-        permit()
+    """A thread keeps its slot until it returns. One that has timed out may hang, so its time is limited."""
+    attempt.after_thread(permit, None if task.cancelled() else LONG_GRACE_MS / 1000)

@@ -3,7 +3,7 @@
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
 Invariant: a run that is ending starts no step, such as a compensation, until the children that it has cancelled have
-           stopped or had their time. An exclusive run also keeps its slot for that long.
+           stopped or had their time. An exclusive run also waits for the threads that it has abandoned.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.workflows.engine.replay import Call, Replay
 
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
 THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
-LONG_GRACE_MS = 300_000  # for cancelled children, and for the plain steps of an exclusive run
+LONG_GRACE_MS = 300_000  # for cancelled children, and for abandoned threads that hold a slot
 
 
 class Stop(NamedTuple):
@@ -36,7 +36,7 @@ class Stops:
         run = journal.run
         began = max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0)
         self._time_limit = None if workflow.timeout is None else after(began, workflow.timeout)
-        self._exclusive = workflow.overlap == "skip" or bool(workflow.flow and workflow.flow.limit.concurrency)
+        self.exclusive = workflow.overlap == "skip" or bool(workflow.flow and workflow.flow.limit.concurrency == 1)
 
     @property
     def deadline(self) -> int | None:
@@ -74,17 +74,19 @@ class Stops:
             return self.grace_end
         if self.cancelled_at is None:
             return self._time_limit
-        grace = LONG_GRACE_MS if self._exclusive else THREAD_GRACE_MS
-        return max(self.cancelled_at + grace, after(self.cancelled_at, max(timeouts)))
+        return max(self.cancelled_at + THREAD_GRACE_MS, after(self.cancelled_at, max(timeouts)))
+
+    @property
+    def waits_for_leftovers(self) -> bool:
+        """Whether the run is ending, and must let abandoned work stop. A result need not wait for a race's losers."""
+        replay = self._replay
+        if replay.outcome is not None and replay.outcome.status in ("completed", "pending"):
+            return self.exclusive
+        return (replay.returned or replay.interrupted) and replay.unwinding is None
 
     def children_end(self) -> int | None:
-        """Until when the run waits for cancelled children, if it does. A result need not wait for a race's losers."""
-        journal, replay = self._journal, self._replay
-        status = replay.outcome and replay.outcome.status
-        if not (replay.returned or replay.interrupted) or replay.unwinding is not None:
-            return None
-        if status == "pending" or (status == "completed" and not self._exclusive):
-            return None
+        """Until when the run waits for cancelled children, if it does."""
+        journal = self._journal
         times = (time for position, time in journal.cancelled_children.items() if position not in journal.children)
-        end = max(times, default=0) + LONG_GRACE_MS
+        end = max(times, default=0) + LONG_GRACE_MS if self.waits_for_leftovers else 0
         return end if end > journal.now() else None
