@@ -87,6 +87,8 @@ class Stops:
     def children_end(self) -> int | None:
         """Until when the run waits for cancelled children, if it does."""
         journal = self._journal
+        if not (journal.cancelled_children and self.waits_for_leftovers):
+            return None
         times = (time for position, time in journal.cancelled_children.items() if position not in journal.children)
-        end = max(times, default=0) + LONG_GRACE_MS if self.waits_for_leftovers else 0
+        end = max(times, default=0) + LONG_GRACE_MS
         return end if end > journal.now() else None
