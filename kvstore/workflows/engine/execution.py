@@ -332,6 +332,8 @@ class Execution:
         return None
 
     def _next_time(self, children_end: int | None) -> int | None:
+        if self._replay.outcome is not None:  # a timer that the code has left behind is never delivered
+            return children_end
         if self._stops.grace_end is not None:
             times = [self._stops.steps_end(self._running), self._permits.next_time(self._interrupted)]
         else:
