@@ -127,7 +127,7 @@ class Entry(Record, frozen=True):
     ref: str = ""  # the id of the child run, or of the consumed signal
     rules: int = 0  # see rules.py
     notes: bytes = b""  # of the value, but only while stored: see envelope.py
-    arguments: int = 0  # a checksum of a step's, unless the worker has a codec
+    arguments: int = 0  # a checksum of a step's or child's, unless the worker has a codec
     validated: bytes = b""  # a payload: what validation made of the value. Older releases validate `value` themselves
 
     @property

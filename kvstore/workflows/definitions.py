@@ -69,6 +69,11 @@ def _count(value: int, what: str) -> int:
     return value
 
 
+def _checksum(replay: Replay, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    """With a codec there is none, since it would let a reader test guesses of the arguments."""
+    return 0 if replay.payloads.codec else checksum(args, kwargs)
+
+
 class _Definition:
     def __init__(self, function: Callable[..., Any], name: str | None, kind: str) -> None:
         function, self.receiver = methods.unwrap(function)  # None once it is bound
@@ -183,7 +188,9 @@ class Workflow(_Definition, Generic[P, R]):
         bound, rest = self.bound_to_first(args)  # the child runs on the instance that its worker was given
         replay = running(self._label, ": start a run with Workflows(kv).start()")
         arguments = self.signature.encode_arguments(rest, kwargs, replay.payloads)
-        entry = await replay.call("child", self.name, (self.version, arguments, bound.origin))
+        entry = await replay.call(
+            "child", self.name, (self.version, arguments, bound.origin), arguments=_checksum(replay, rest, kwargs)
+        )
         if entry.status != "completed":
             raise replay.raised(
                 (RunFailed if entry.status == "failed" else RunCancelled)(entry.ref, entry.error), entry
@@ -277,7 +284,7 @@ class Step(_Definition, Generic[P, R]):
             self.signature.check_step(replay.payloads)
         except PayloadError as error:
             replay.refuse(f"{error}. Then retry the run")
-        arguments = 0 if replay.payloads.codec else checksum(invocation.args, invocation.kwargs)
+        arguments = _checksum(replay, invocation.args, invocation.kwargs)
         entry = await replay.call(kind, self.name, invocation, arguments=arguments)
         if entry.status == "failed" and entry.error:
             raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error, replay), entry)

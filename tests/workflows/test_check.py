@@ -78,6 +78,21 @@ async def test_calls_of_one_step_that_change_places_are_reported(cluster, kv, ru
 
 
 @simulated
+async def test_children_that_change_places_are_reported(cluster, kv, runs):
+    def calling(*durations):
+        @workflow
+        async def parent():
+            await asyncio.gather(*map(job, durations))
+
+        return parent
+
+    async with Worker(kv, [calling(1, 2)]):
+        await reach(cluster, runs, await runs.start("parent", id="a"), "waiting")
+    assert await verdicts(kv, calling(1, 2), job) == {}
+    assert await verdicts(kv, calling(2, 1), job) == {"a": "swap"}
+
+
+@simulated
 async def test_a_workflow_that_the_deployment_drops_is_missing(cluster, kv, runs):
     async with Worker(kv, [deployed(), job]):
         await runs.start("order", 1, id="waiting")

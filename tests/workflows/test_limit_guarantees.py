@@ -214,6 +214,24 @@ async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, r
     assert metric(one, "cron_skipped_total") + metric(two, "cron_skipped_total") == 10 - len(started)
 
 
+@pytest.mark.parametrize(("edited", "started"), [("0,2 * * * * *", 1), ("2 * * * * *", 0)])
+def test_an_edited_schedule_makes_up_for_a_missed_tick_that_it_shares(edited, started):
+    async def report():
+        pass
+
+    async def main(cluster):
+        async with cluster.client() as kv:
+            await asyncio.sleep(65 - kv.time() % 60)
+            async with Worker(kv, [workflow(report, cron="0 * * * * *")]):
+                await asyncio.sleep(1)
+            await asyncio.sleep(65 - kv.time() % 60)
+            async with Worker(kv, [workflow(report, cron=edited)]):
+                await asyncio.sleep(5)
+            assert [run.id[-4:] for run in await Workflows(kv).list()] == [":00Z"] * started
+
+    simulate(main, seeds=1, faults=False)
+
+
 @workflow
 async def slow_to_stop(seconds):
     compensate(work, seconds)

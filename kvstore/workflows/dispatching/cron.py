@@ -1,7 +1,7 @@
 """Starts the runs of a workflow that has a cron schedule.
 
 A run's id is NAME@TICK, with the tick in UTC. Of the ticks that pass while no worker is up, only the latest starts a
-run. A new or changed schedule has no missed ticks.
+run. A new schedule has no missed ticks, and a changed one only a tick that its predecessor had too.
 
 Invariant: a tick starts at most one run, even if that run is deleted: the run is created in the transaction that
            advances `workflows/cron/NAME`, and the time stored there never decreases. The exception is a
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -35,7 +36,7 @@ class Cursor(Record, frozen=True):
     time: Time  # the ticks up to here have been handled
     seed: str = ""  # random; workers before 0.5.0 drop it
     corrected: int = 0  # the stamp of the last correction that its writer knew; likewise
-    started: Time = 0  # the last tick that started a run, if later ones were skipped; likewise
+    started: Time = 0  # the last tick that started a run, if that is before `time`; likewise
 
 
 class Cron:
@@ -72,13 +73,16 @@ class Cron:
         known = cursor is not None and cursor.schedule == self._text
         handled = max(cursor.time // 1000 if cursor else 0, 0 if known else since)
         tick = self._schedule.latest(handled, now)
+        if tick is None and cursor and not known:
+            tick = self._shared_tick(cursor, now)
         seed = cursor.seed if cursor else ""
         if tick is None and known and seed:
             return True
         seed = seed or kv.random.randbytes(8).hex()
         previous = (cursor.started or cursor.time) // 1000 if cursor else 0
         busy = self._workflow.overlap == "skip" and await self._is_unfinished(kv, previous)
-        new = Cursor(self._text, (tick or handled) * 1000, seed, correction.stamp, previous * 1000 if busy else 0)
+        time, started = max(tick or 0, handled), previous if busy else tick or 0
+        new = Cursor(self._text, time * 1000, seed, correction.stamp, 0 if started == time else started * 1000)
         plan = Plan([unchanged(self._key, found)], [Put(0, self._key, encode(new))])
         if tick is not None and not busy and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
             self._metrics.cron_runs.inc()
@@ -88,6 +92,13 @@ class Cron:
             self._metrics.cron_skipped.inc()
             log.warning("run %r was skipped, because run %r is unfinished", self._id(tick), self._id(previous))
         return advanced
+
+    def _shared_tick(self, cursor: Cursor, now: int) -> int | None:
+        """The latest tick that was missed under the cursor's schedule, if this schedule has it too."""
+        with suppress(ValueError):
+            tick = Schedule(*cursor.schedule.rsplit(" ", 1)).latest(cursor.time // 1000, now)
+            return tick and self._schedule.latest(tick - 1, tick)
+        return None
 
     async def _is_unfinished(self, kv: Client, tick: int) -> bool:
         stored = await find_readable(kv, self._id(tick))

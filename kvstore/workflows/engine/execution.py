@@ -272,7 +272,9 @@ class Execution:
                 )
                 child = replace(child, priority=run.priority, origin=origin, sequence=sequence)
                 child = call.variables.run(tracing.child_of, run, child)
-                journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
+                journal.add(
+                    replace(entry, ref=child_id, arguments=call.arguments), transitions.create(child, arguments)
+                )
             elif call.kind == "now":  # see `Entry.start_stamp`
                 time = self._kv.time_corrections.real(self._replay.clock(now))
                 journal.add(replace(entry, started_at=time, due_at=now))

@@ -292,7 +292,10 @@ class Replay(Scheduler):
         if not self._by_arguments:
             self._by_arguments = {(one.name, one.arguments): one for one in self._entries.values() if one.arguments}
         other = self._by_arguments.get((entry.name, arguments))
-        if other is not None and (other.status, other.value) != (entry.status, entry.value) and not self.swap:
+        if other is None or self.swap:
+            return
+        undecided = entry.kind == "child" and entry.status == "waiting"
+        if undecided or (other.status, other.value) != (entry.status, entry.value):
             self.swap = (
                 f"{label(entry.kind, entry.name)} at position {entry.position} has the arguments that the journal has "
                 f"at position {other.position}, so it gets the result of another call. Restore the order of the calls"
