@@ -33,6 +33,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
     whole: bool = False  # the stored form is a finished instance, so a reader runs none of its validators
     package: str = ""  # of its class, to tell that from the classes of libraries that have the same name
+    overriding: str = ""  # the first of `classes` that overrides a member, so that no base can stand for it
     loose: tuple[str, ...] = ()  # fields whose values differ from their hints, and are read by their own notes
     state: bytes = b""  # snapshots by name: the attributes and fields whose classes no hint describes
     remade: tuple[str, ...] = ()  # the attributes and fields that only the instance's class can make again

@@ -11,6 +11,7 @@ from kvstore.runs.keys import STEPS
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from kvstore.workflows import Worker, Workflows, current, step, wait_signal, workflow
+from kvstore.workflows.supervision.supervisor import THREADS_MIN
 from tests.workflows.simulated import job, reach, serve, simulated
 
 
@@ -178,6 +179,34 @@ async def test_runs_notice_that_a_deployment_has_removed_the_limit(cluster, kv, 
     async with Worker(kv, [Service().flow]):
         for run_id in ids:
             await runs.result(run_id, timeout=31)
+
+
+def test_a_start_of_the_rate_is_not_kept_waiting_for_a_thread():
+    release, begun = threading.Event(), []
+
+    @step
+    def occupy():
+        begun.append(1)
+        release.wait()
+
+    @step(rate_limit=(1, 1))
+    def call():
+        release.set()
+
+    @workflow
+    async def flow():
+        others = asyncio.gather(*(occupy() for _ in range(THREADS_MIN)))
+        await wait_signal("full")
+        await asyncio.gather(others, call())
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [flow], concurrency=1) as worker:
+        try:
+            run_id = worker.runs.start(flow)
+            eventually(lambda: len(begun) == THREADS_MIN)
+            worker.runs.signal(run_id, "full")
+            worker.runs.result(run_id, timeout=60)
+        finally:
+            release.set()
 
 
 def test_a_thread_keeps_its_slot_after_the_workflow_has_stopped_waiting():

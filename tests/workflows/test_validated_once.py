@@ -347,6 +347,17 @@ def test_an_instance_of_a_subclass_keeps_its_class(family, added):
         assert (type(received.value), received.value.cents, bool(received.validated)) == (base, sent.cents, True)
 
 
+@pytest.mark.parametrize("family", ["model", "plain", "attrs", "struct"])
+def test_no_base_stands_for_a_subclass_that_overrides_it(family):
+    base = type("Base", (version(family),), {"due": lambda self: self.cents})
+    older = type("Older", (base,), {"due": lambda self: self.cents // 2, "__module__": "__main__"})
+    stored, elsewhere = payload.encode(older(cents=5)), stored_by_a_former_class(older(cents=5))
+    older.__module__ = "the_script"
+    assert type(payload.decode(stored, base)) is older
+    with pytest.raises(PayloadError, match="Elder would lose its own members as a Base"):
+        payload.decode(elsewhere, base)
+
+
 def test_a_model_that_0_4_stored_is_read_as_it_was():
     class Private(Line):
         _cache: dict = pydantic.PrivateAttr(default_factory=dict)

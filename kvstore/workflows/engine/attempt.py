@@ -202,6 +202,7 @@ class Attempt:
             finally:
                 self._thread.set_result(None)
 
+        start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
         previous, progress, timeout = CURRENT.get(), self._progress, None
         CURRENT.set(self._context)
         try:
@@ -209,7 +210,7 @@ class Attempt:
             with self._supervisor.watch(self._journal, step.name):
                 async with on_loop:
                     # The wait for a thread does not count towards the timeouts.
-                    thread = await self._supervisor.threads.start(step.name, call_on_thread) if step.threaded else None
+                    thread = await start(step.name, call_on_thread, punctual=punctual) if step.threaded else None
                     async with asyncio.timeout(limit) as timeout:
                         progress.begin(timeout, step.heartbeat_timeout)
                         with Unforked():

@@ -87,11 +87,15 @@ class StepThreads:
     def exhausted(self) -> bool:
         return self.abandoned >= ABANDONED_MAX
 
-    async def start(self, name: str, function: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Return once the function has a thread. Cancelling the future abandons the thread."""
+    async def start(self, name: str, function: Callable[[], Any], *, punctual: bool = False) -> asyncio.Future[Any]:
+        """Return once the function has a thread. Cancelling the future abandons the thread.
+
+        A `punctual` step has used a start of its rate limit, and a wait would crowd it together with later ones. Such
+        steps may double the number of threads.
+        """
         job = _Job(name, function, self._loop.create_future())
         job.result.add_done_callback(partial(self._withdraw, job))
-        if name not in self._queues and self._admits(name):
+        if name not in self._queues and (self._admits(name) or (punctual and self._busy < 2 * self._capacity)):
             self._launch(job)
             return job.result
         job.admitted = self._loop.create_future()

@@ -36,6 +36,7 @@ class Plan:
         self.private = frozenset(getattr(kind, "__private_attributes__", ()))
         self.allows_extras = self.base_model and kind.model_config.get("extra") == "allow"
         self.has_code = hints.has_hooks(kind) or hints.has_own_init(kind)
+        self.overriding = next((one.__name__ for one in kind.__mro__ if _overrides(one, names)), "")
         self._caches_hash = _CACHED_HASH in getattr(getattr(kind.__hash__, "__code__", None), "co_names", ())
 
     def fields_of(self, record: Any) -> dict[str, Any]:
@@ -148,6 +149,13 @@ class Plan:
 
 
 plan_of: Callable[[Any], Plan] = functools.lru_cache(1024)(Plan)
+
+
+def _overrides(kind: type, fields: tuple[str, ...]) -> bool:
+    """Whether the class replaces a public method, property or constant. Validators are class methods, and have run."""
+    own = (name for name, member in vars(kind).items() if not isinstance(member, classmethod) and name not in fields)
+    public = [name for name in own if not name.startswith(("_", "model_"))]
+    return hints.is_record(kind) and any(name in vars(base) for base in kind.__mro__[1:] for name in public)
 
 
 @contextmanager

@@ -44,7 +44,7 @@ def _note(node: Any) -> Note:
 
 
 class _LosesFields(ValueError):
-    """Reading the instance by this hint would drop data."""
+    """Reading the instance by this hint would drop data or behaviour."""
 
 
 class Renamed(_LosesFields):
@@ -152,9 +152,12 @@ class Reader:
         name, *bases = (one.partition("[")[0] for one in note.classes or ("",))
         if not note.whole or name == base.__name__ or base.__name__ not in bases:
             return hint
-        for own in snapshots.subclasses(base):
-            if (own.__name__, hints.package_of(own)) == (name, note.package):
-                return own[arguments] if arguments and len(arguments) == len(hints.generic_parts(own)[2]) else own
+        loaded = [one for one in snapshots.subclasses(base) if one.__name__ == name]
+        # The script that started a run is `__main__` there, and a module in the worker.
+        if own := min(loaded, key=lambda one: hints.package_of(one) != note.package, default=None):
+            return own[arguments] if arguments and len(arguments) == len(hints.generic_parts(own)[2]) else own
+        if note.overriding and note.overriding in (name, *bases[: bases.index(base.__name__)]):
+            raise _LosesFields(f"{name} would lose its own members as a {base.__name__}: import it at module level")
         self.validated = True  # another worker may have loaded it
         return hint
 

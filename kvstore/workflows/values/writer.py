@@ -177,6 +177,7 @@ class Writer:
             tuple(sorted(unset)),
             whole=self._in_model or bool(state) or hints.is_active(plan.kind) or len(_names(plan.kind)) > 1,
             package=plan.package,
+            overriding=plan.overriding,
             loose=tuple(sorted(loose)),
             state=stored,
             remade=tuple(sorted(remade)),
