@@ -76,6 +76,7 @@ class Jobs:
                 async with asyncio.timeout(self._stall_seconds):
                     await self._start(job)
                     await self._interfere(job)
+                async with asyncio.timeout(self._stall_seconds):  # a retried job queues a second time
                     self.outcomes[job.id] = await self._outcome(job)
             except TimeoutError:
                 return
