@@ -92,6 +92,31 @@ async def test_waiting_runs_use_no_worker_and_go_by_priority(cluster, kv, runs):
     assert service.labels == ["first", "urgent", "older", "newer"]
 
 
+@pytest.mark.parametrize("limits", [{"concurrency": 1}, {"rate_limit": (2, 1)}])
+def test_a_loop_in_an_older_run_takes_turns_with_newer_runs(limits):
+    @step(**limits)
+    async def call():
+        await asyncio.sleep(0.3)
+
+    @workflow
+    async def flow(calls):
+        for _ in range(calls):
+            await call()
+
+    async def main(cluster):
+        async with cluster.client() as kv, Worker(kv, [flow]), Worker(kv, [flow]):
+            runs = Workflows(kv)
+            bulk = await runs.start(flow, 40)
+            for _ in range(4):
+                await asyncio.sleep(0.7)
+                await runs.result(await runs.start(flow, 1), timeout=2)
+            await runs.result(bulk)
+            await asyncio.sleep(1)
+            assert await waiting_keys(kv) == []
+
+    simulate(main, seeds=1, faults=False)
+
+
 @simulated
 async def test_runs_that_have_left_the_line_hold_nobody_up(cluster, kv, runs):
     service = Service(seconds=10, concurrency=1)

@@ -352,7 +352,7 @@ class Execution:
                 continue
             if call.request.step.transactional:
                 transactional = transactional or call
-            elif (permit := await self._permits.take(call)) is None:
+            elif (permit := await self._permits.take(call, self._ready)) is None:
                 return True
             else:
                 del self._ready[call]
@@ -365,7 +365,7 @@ class Execution:
                     task.add_done_callback(functools.partial(_give_back, permit, attempt))
         if transactional is None:
             return False
-        if (permit := await self._permits.take(transactional)) is None:
+        if (permit := await self._permits.take(transactional, self._ready)) is None:
             return True
         began = self._loop.time()
         try:

@@ -33,16 +33,17 @@ class Permits:
         self._refusals: dict[str, _Refusal] = {}  # by step
         self._requests = 0
 
-    async def take(self, call: Call) -> Permit | None:
-        """None if the step must wait."""
+    async def take(self, call: Call, ready: Iterable[Call]) -> Permit | None:
+        """None if the step must wait. The run stands in line for the oldest of its `ready` calls of that step."""
         journal, limits, limit = self._journal, self._limits, call.request.step.limit
         if limits is None or limit is None:
             return lambda: None
         self._requests += 1
+        since = min(self._since(one) for one in ready if one.name == call.name)
         attempt, wake = digest(journal.run, journal.run.claims, self._requests), journal.wake
         permit = functools.partial(limits.give_back, call.name, limit, attempt)
         try:
-            until = await journal.persist(functools.partial(limits.take, call.name, limit, journal.run, attempt))
+            until = await journal.persist(functools.partial(limits.take, call.name, limit, journal.run, since, attempt))
         except BaseException:
             permit()
             raise
@@ -53,10 +54,17 @@ class Permits:
 
     def withdraw(self, call: Call, others: Iterable[Call]) -> None:
         """The code has given up a call that had not started. `others` are the calls that still wait to start."""
-        limit = call.request.step.limit
-        if self._limits is not None and limit is not None and all(other.name != call.name for other in others):
+        if self._limits is None or (limit := call.request.step.limit) is None:
+            return
+        since = self._since(call)
+        if not any(other.name == call.name and self._since(other) <= since for other in others):
             self._refusals.pop(call.name, None)
-            self._limits.leave(call.name, limit, self._journal.run)
+            self._limits.leave(call.name, limit, self._journal.run, since)
+
+    def _since(self, call: Call) -> int:
+        """When the call was made, or its backoff ended. By the run's age, a loop would shut out every newer run."""
+        entry = self._journal.entries.get(call.position)
+        return (entry and entry.due_at) or call.time
 
     def expire(self) -> None:
         now, wake = self._journal.now(), self._journal.wake

@@ -45,6 +45,7 @@ class Call:
     after: int  # see Entry
     hint: Any = Any  # of a signal's value
     arguments: int = 0  # see Entry
+    time: int = 0  # of the last outcome before it, which is the same on replay
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
 
 
@@ -184,7 +185,9 @@ class Replay(Scheduler):
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future, self.order, hint, arguments)
+        call = self.pending[position] = Call(
+            position, kind, name, request, future, self.order, hint, arguments, self._time
+        )
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future

@@ -70,13 +70,14 @@ class StepLimits:
         self._waking: dict[str, asyncio.Event] = {}  # by step: set when its line needs another look
         self._expecting: set[str] = set()  # the steps for which runs are about to ask
 
-    async def take(self, step: str, limit: Limit, run: Run, attempt: str) -> int | None:
+    async def take(self, step: str, limit: Limit, run: Run, since: int, attempt: str) -> int | None:
         """None if the attempt may start, and otherwise the time at which to ask again. It can be repeated.
 
-        `attempt` is unique to this request. Call `give_back` after the attempt, and also if this call is interrupted.
+        `since` is when the run began to wait, and gives it its place. `attempt` is unique to this request. Call
+        `give_back` after the attempt, and also if this call is interrupted.
         """
         keys = StepKeys(step)
-        slot, place = keys.slot(attempt), keys.place(run.priority, run.created_at, run.id)
+        slot, place = keys.slot(attempt), keys.place(run.priority, since, run.id)
         missed = None  # the start that an earlier round recorded
         async with self._locks[step]:
             while True:
@@ -106,7 +107,7 @@ class StepLimits:
             return None
         if not ahead:
             return min(view.free_at or now + FIRST_RECHECK_MS, now + RECHECK_MS_MIN)  # the limit may change
-        age = now - run.created_at if ahead == LINE_KEYS else 0
+        age = now - since if ahead == LINE_KEYS else 0
         return now + math.ceil(min(max(age, RECHECK_MS_MIN), RECHECK_MS_MAX) * self._kv.random.uniform(0.75, 1))
 
     def give_back(self, step: str, limit: Limit, attempt: str) -> None:
@@ -120,12 +121,12 @@ class StepLimits:
         if limit.concurrency:
             self._start(partial(self._retrier.until_done, "free the slot of a step", release))
 
-    def leave(self, step: str, limit: Limit, run: Run) -> None:
+    def leave(self, step: str, limit: Limit, run: Run, since: int) -> None:
         """The run no longer waits for the step. It may have had the only timer for the next permit."""
 
         async def vacate() -> None:
             async with self._locks[step]:  # the run may be about to ask for another call
-                await self._kv.delete(StepKeys(step).place(run.priority, run.created_at, run.id))
+                await self._kv.delete(StepKeys(step).place(run.priority, since, run.id))
             self._wake_soon(step, limit)
 
         self._start(partial(self._retrier.until_done, "leave the line of a step", vacate))
