@@ -146,7 +146,7 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
         kv = await stack.enter_async_context(cluster.client(timeout=STALL_SECONDS))
         stream = stack.enter_context((folder / "trace.log").open("a", buffering=1))
         orders = Orders(kv, runs, rng, stream)
-        limited = Jobs(kv, rng, stall_seconds=STALL_SECONDS)
+        limited = Jobs(kv, rng, stall_seconds=3 * STALL_SECONDS)  # a job queues behind two rounds of others
         workers = [WorkerProcess(f"w{number}", cluster, example) for number in (1, 2, 3)]
         for worker in workers:
             await worker.start()
