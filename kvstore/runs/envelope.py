@@ -31,6 +31,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     zone: str = ""
     # Since 0.5.0:
     setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
+    factory: str = ""  # the name of a defaultdict's, if that is a built-in class
     whole: bool = False  # the stored form is a finished instance, so a reader runs none of its validators
     package: str = ""  # of its class, to tell that from the classes of libraries that have the same name
     overriding: str = ""  # the first of `classes` that overrides a member, so that no base can stand for it

@@ -560,6 +560,28 @@ def test_what_hooks_make_of_fields_and_nested_instances_is_kept():
     assert [one.cents for one in routes(Problem(5), Problem)] == [500] * 4
 
 
+def quota():
+    return collections.defaultdict(lambda: 100)
+
+
+@pytest.mark.parametrize("family", ["model", "dataclass", "attrs"])
+def test_a_mapping_in_a_field_keeps_its_class_and_its_default(family):
+    factories = {"left": quota, "seen": collections.Counter, "groups": lambda: collections.defaultdict(list)}
+    declared = {"left": dict[str, int], "seen": dict[str, int], "groups": dict[str, list[int]]}
+    option, define, bases = {
+        "model": (lambda one: pydantic.Field(default_factory=one), lambda kind: kind, (pydantic.BaseModel,)),
+        "dataclass": (lambda one: field(default_factory=one), dataclass, ()),
+        "attrs": (attrs.Factory, attrs.define, ()),
+    }[family]
+    if family == "model":
+        declared["left"] = collections.defaultdict[str, int]
+    kind = define(type("Usage", bases, {"__annotations__": declared} | {k: option(v) for k, v in factories.items()}))
+    (sent := kind()).left["ada"] -= 1
+    for one in (*routes(sent, kind), payload.PLAIN.receive(payload.encode({}), kind, "the usage").value):
+        assert (one.left["new"], type(one.seen), one.groups["new"]) == (100, collections.Counter, [])
+    assert {one.left["ada"] for one in routes(sent, kind)} == {99}
+
+
 class Filter(pydantic.BaseModel):
     pattern: re.Pattern
     others: list[re.Pattern[bytes]]

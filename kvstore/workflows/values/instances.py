@@ -6,17 +6,20 @@ import dataclasses
 import functools
 import inspect
 import sys
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
 import msgspec
 
+from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, snapshots
 
 STATE_PACKAGES = frozenset({"collections"})  # whose classes count as data in an instance's state
 SAME_AS = "same as"  # in the state, the key of a map that stands for a field's own container. No snapshot is a map
 EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fields
+FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float, str, bool, Counter)}
 _CACHED_HASH = "_attrs_cached_hash"  # differs between processes
 
 
@@ -100,6 +103,18 @@ class Plan:
             else:
                 object.__setattr__(record, name, value)
         return record
+
+    def own_mapping(self, name: str, items: dict[Any, Any], note: Note) -> dict[Any, Any]:
+        """A field's mapping in the class that it had. A function cannot be stored, so it is taken from the default."""
+        if note.classes[0] != "defaultdict":
+            kind = {"Counter": Counter, "OrderedDict": OrderedDict}.get(note.classes[0])
+            return kind(items) if kind else items
+        if (factory := FACTORIES.get(note.factory)) is None:
+            with suppress(Exception):  # it has no default, or not one of this kind
+                fields = self.kind.model_fields.values() if self.base_model else hints.declared_fields(self.kind)
+                field = dict(zip(self.keys, fields, strict=True))[name]
+                factory = (make() if (make := hints.factory_of(field)) else field.default).default_factory
+        return defaultdict(factory, items) if factory else items
 
     def with_defaults(self, found: dict[str, Any]) -> dict[str, Any]:
         """This runs the factories of the fields that `found` lacks. Raises ValueError if one is required."""

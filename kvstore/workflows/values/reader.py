@@ -13,7 +13,7 @@ import functools
 import inspect
 import itertools
 import re
-from collections import abc, deque
+from collections import abc, defaultdict, deque
 from contextlib import suppress
 from typing import Any, get_args
 
@@ -208,15 +208,16 @@ class Reader:
         finally:
             self._enclosing.pop()
         if unread:
-            made = instances.validate(_strip(node), hint)
-            found |= {name: getattr(made, name) for name in unread}
+            model = instances.validate(_strip(node), hint)
+            found |= {name: getattr(model, name) for name in unread}
         state, remade = self._state(note, plan, found)
         extras = state.pop(instances.EXTRAS, {})
         given, found = found.keys() - note.unset, plan.with_defaults(found)
         if remade := remade.difference(unread):
             with instances.preserving(found):
                 record = plan.remake(found)
-            found |= {name: getattr(record, name) for name in remade & found.keys()}
+            made = {name: getattr(record, name) for name in remade & found.keys()}
+            found |= {name: one for name, one in made.items() if type(found[name]) is not defaultdict}
         elif plan.struct or (plan.base_model and not note.whole):
             with instances.preserving(found):
                 record = plan.construct(found)
@@ -261,6 +262,8 @@ class Reader:
                     raise TypeError("it was stored by its model's serializer")
                 else:
                     found[name] = self.read(stored[name], declared)
+                if note.whole and isinstance(found[name], dict) and isinstance(stored[name], Noted):
+                    found[name] = plan.own_mapping(name, found[name], stored[name].note)
             except _LosesFields:
                 raise
             except Exception as error:  # from the converter and pydantic, too

@@ -6,7 +6,7 @@ import enum
 import functools
 import re
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -26,6 +26,7 @@ from kvstore.workflows.values.instances import Plan
 STATE_BYTES_MAX = 64 * 1024  # in one payload. Further state is made again by its classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
 _COLLECTIONS = (list, tuple, set, frozenset)
+_FACTORY_NAMES = {id(kind): name for name, kind in instances.FACTORIES.items()}
 _PARTS = ""  # in `Note.remade`: what the instance's hooks add to nested instances
 
 
@@ -88,7 +89,8 @@ class Writer:
             if _is_record(kind):
                 return self._record(value, place)
             setting = value.maxlen if kind is deque else value.flags if kind is re.Pattern else None
-            self._notes.setdefault(place, Note(_names(kind), setting=setting))
+            factory = _FACTORY_NAMES.get(id(value.default_factory), "") if kind is defaultdict else ""
+            self._notes.setdefault(place, Note(_names(kind), setting=setting, factory=factory))
         if kind is datetime and self._zones and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
             zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
             classes = self._notes.get(place, Note()).classes
