@@ -466,6 +466,20 @@ def test_private_attributes_and_extras_keep_their_classes(value):
     assert [(one, type(one._anything)) for one in routes(sent, Notes)] == [(sent, type(sent._anything))] * 4
 
 
+def test_extras_without_a_hint_keep_their_classes():
+    kind = pydantic.create_model("Event", __config__={"extra": "allow"})
+    sent = kind(note="a", size=Size.SMALL, lines=[Line(cents=5)])
+    assert [list(one.model_extra.items()) for one in routes(sent, kind)] == [list(sent.model_extra.items())] * 4
+    large = kind(lines=[Line(cents=5)] * 3_000)
+    assert signature(kind).decode_result(signature(kind).encode_result(large)).lines[0] == {"cents": 500}
+
+
+def test_json_may_name_the_fields_of_attrs_as_its_constructor_does():
+    kind = attrs.make_class("Order", {"qty": attrs.field(default=1, alias="quantity"), "_dry": attrs.field(default=0)})
+    assert from_json({"quantity": 5, "dry": 1}, kind) == from_json({"qty": 5, "_dry": 1}, kind) == kind(5, 1)
+    assert list(routes(kind(5, 1), kind)) == [kind(5, 1)] * 4
+
+
 def test_an_extra_does_not_replace_a_field():
     arrived = routes(Notes(userName="a", name={"cents": 1}), Notes)
     assert [(one.name, one.model_extra) for one in arrived] == [("a", {"name": Line(cents=1)})] * 4

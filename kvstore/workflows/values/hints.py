@@ -110,6 +110,13 @@ def declared_fields(kind: Any) -> tuple[Any, ...]:
     return dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else tuple(kind.__attrs_attrs__)
 
 
+def attrs_aliases(kind: Any) -> dict[str, str]:
+    """The arguments of `__init__` that differ from their fields, by field. msgspec knows nothing of them."""
+    declared = getattr(kind, "__attrs_attrs__", ())
+    names = ((one.name, getattr(one, "alias", None) or one.name.lstrip("_")) for one in declared)
+    return {name: alias for name, alias in names if alias != name or name.startswith("_")}
+
+
 def factory_of(field: Any) -> Any:
     """The default factory of a field of a dataclass, an attrs class or a pydantic dataclass, or None."""
     places = (field, "default_factory"), (field.default, "factory"), (field.default, "default_factory")
@@ -316,7 +323,7 @@ def _shape(root: Any) -> Shape:
             native = False
         elif has_fields(kind):
             pending += fields(hint).values()
-            native &= not (hasattr(kind, "__attrs_attrs__") and any(name[0] == "_" for name in field_names(kind)))
+            native &= not attrs_aliases(kind)
         elif is_union(hint):
             pending += get_args(hint)
         elif kind in _NEVER_STORED or not (isinstance(kind, type) or _accepted(hint)):

@@ -19,6 +19,7 @@ from kvstore.workflows.values import hints, snapshots
 STATE_PACKAGES = frozenset({"collections"})  # whose classes count as data in an instance's state
 SAME_AS = "same as"  # in the state, the key of a map that stands for a field's own container. No snapshot is a map
 EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fields
+TYPED_EXTRAS = "typed extras"  # likewise those whose classes no hint names. Without it, they arrive as plain values
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float, str, bool, Counter)}
 _CACHED_HASH = "_attrs_cached_hash"  # differs between processes
 
@@ -74,8 +75,9 @@ class Plan:
         return self.tag | {self.keys[name]: value for name, value in values.items()}
 
     def aliases(self, name: str) -> list[str]:
-        """The keys under which an earlier version of a model may have stored the field."""
-        alias = self.kind.model_fields[name].validation_alias if self.base_model else None
+        """The field's other keys: in data from outside, or as an earlier version of a model stored it."""
+        alias = hints.attrs_aliases(self.kind).get(name)
+        alias = self.kind.model_fields[name].validation_alias if self.base_model else alias
         return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str) and one not in self.keys]
 
     def migrate(self, data: dict[str, Any]) -> Any:

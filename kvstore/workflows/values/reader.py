@@ -211,9 +211,9 @@ class Reader:
             model = instances.validate(_strip(node), hint)
             found |= {name: getattr(model, name) for name in unread}
         state, remade = self._state(note, plan, found)
-        extras = state.pop(instances.EXTRAS, {})
+        extras = state.pop(instances.EXTRAS, {}) | state.pop(instances.TYPED_EXTRAS, {})
         given, found = found.keys() - note.unset, plan.with_defaults(found)
-        if remade := remade.difference(unread):
+        if remade := remade.difference(unread, [instances.TYPED_EXTRAS]):
             with instances.preserving(found):
                 record = plan.remake(found)
             made = {name: getattr(record, name) for name in remade & found.keys()}
@@ -224,7 +224,7 @@ class Reader:
         else:
             record = plan.blank()
         if plan.allows_extras:
-            extras |= {key: self._as_stored(one, hints.extras(plan.kind)) for key, one in others.items()}
+            extras = {key: self._as_stored(one, hints.extras(plan.kind)) for key, one in others.items()} | extras
         if plan.base_model:
             object.__setattr__(record, "__pydantic_fields_set__", given | extras.keys())
             if not plan.root:

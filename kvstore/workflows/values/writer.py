@@ -56,7 +56,8 @@ class _State(snapshots.Writer):
         return msgspec.msgpack.encode(kept) if kept else b""
 
     def _compound(self, value: Any, what: str) -> Any:
-        if id(value) in self.remade and what not in self._fields:  # a copy would not be the same object
+        is_attribute = what not in self._fields and what != instances.TYPED_EXTRAS
+        if id(value) in self.remade and is_attribute:  # a copy would not be the same object
             self.remade[id(value)].add(_PARTS)
             raise ValueError
         return super()._compound(value, what)
@@ -159,8 +160,10 @@ class Writer:
 
     def _describe(self, record: Any, plan: Plan, fields: dict[str, Any], dumped: set[str], remade: set[str]) -> Note:
         state, loose = plan.attributes_of(record), set[str]()
-        if plan.allows_extras and (hidden := fields.keys() & (record.__pydantic_extra__ or ())):
-            state[instances.EXTRAS] = {name: record.__pydantic_extra__[name] for name in sorted(hidden)}
+        if extras := plan.allows_extras and record.__pydantic_extra__:
+            hidden = {name: one for name, one in extras.items() if name in fields}
+            typed = {name: one for name, one in extras.items() if not hints.is_named(one, hints.extras(plan.kind))}
+            state |= {key: one for key, one in ((instances.EXTRAS, hidden), (instances.TYPED_EXTRAS, typed)) if one}
         with suppress(NameError):  # the reader reports a hint that cannot be resolved
             declared = hints.fields(plan.kind)
             for name, value in fields.items() if self._in_model or plan.has_code else ():
@@ -169,6 +172,7 @@ class Writer:
                     if not hints.is_named(value, declared[name]):
                         state[name] = value
         stored = self._state.write(state, fields, remade) if state else b""
+        remade.discard(instances.TYPED_EXTRAS)
         if remade and not plan.has_code:  # an enclosing instance has set those attributes
             self._maker.add(_PARTS)
         unset = plan.keys.keys() - getattr(record, "__pydantic_fields_set__", fields)
