@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import threading
+from collections import defaultdict
 from contextlib import suppress
 from unittest import mock
 
@@ -291,11 +292,11 @@ def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options,
     simulate(main, seeds=1, faults=False)
 
 
-@pytest.mark.parametrize("limited", ["workflow", "step"])
+@pytest.mark.parametrize("limited", ["parent", "workflow", "step"])
 @pytest.mark.parametrize("timeout", [None, 0.5])
 def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch):
     monkeypatch.setattr(stops, "THREAD_GRACE_MS", 0)
-    events, release, limits = [], threading.Event(), {"workflow": {}, "step": {}, limited: {"concurrency": 1}}
+    events, release, limits = [], threading.Event(), defaultdict(dict, {limited: {"concurrency": 1}})
 
     def deploy(label):
         events.append(f"{label} begins")
@@ -307,11 +308,15 @@ def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch
     async def rollout(label):
         await step(deploy, retries=0, timeout=timeout if label == "old" else None, **limits["step"])(label)
 
-    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [rollout]) as worker:
+    @workflow(**limits["parent"])
+    async def parent(label):
+        await rollout(label)
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, Worker(kv, [parent, rollout]) as worker:
         try:
-            old = worker.runs.start(rollout, "old")
+            old = worker.runs.start(parent, "old")
             eventually(lambda: events)
-            new = worker.runs.start(rollout, "new")
+            new = worker.runs.start(parent, "new")
             if timeout is None:
                 worker.runs.cancel(old)
             eventually(lambda: metric(worker, "abandoned_threads"))

@@ -270,7 +270,8 @@ class Execution:
                 child = transitions.new_run(
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
-                child = replace(child, priority=run.priority, origin=origin, sequence=sequence)
+                inherited = {"priority": run.priority, "exclusive": self._stops.exclusive}
+                child = replace(child, origin=origin, sequence=sequence, **inherited)
                 child = call.variables.run(tracing.child_of, run, child)
                 journal.add(
                     replace(entry, ref=child_id, arguments=call.arguments), transitions.create(child, arguments)

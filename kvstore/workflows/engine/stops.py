@@ -36,7 +36,8 @@ class Stops:
         run = journal.run
         began = max(run.retried_at or run.continued_at or run.created_at, run.timeout_from or 0)
         self._time_limit = None if workflow.timeout is None else after(began, workflow.timeout)
-        self.exclusive = workflow.overlap == "skip" or bool(workflow.flow and workflow.flow.limit.concurrency == 1)
+        one_slot = workflow.flow is not None and workflow.flow.limit.concurrency == 1
+        self.exclusive = one_slot or workflow.overlap == "skip" or run.exclusive
 
     @property
     def deadline(self) -> int | None:
