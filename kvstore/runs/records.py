@@ -106,6 +106,7 @@ class Run(Record, frozen=True):
     result_notes: bytes = b""  # see envelope.py
     origin: tuple[str, ...] = ()  # if it was started through a method that has no `name=`: the class, and its bases
     sequence: int = 0  # among the children, or the starts in transactions, that one starter made in this millisecond
+    code: int = 0  # `Workflow.code` of the first claim after the last clean one or retry, which may have begun a step
     exclusive: bool = False  # an ancestor must keep its runs apart, so none of this run's work may outlast it
     resumed: bool = False  # the last retry continued a paused run, and did not begin a finished one again
 

@@ -146,13 +146,15 @@ def create(run: Run, arguments: bytes) -> Plan:
     )
 
 
-def claim(due: Stored, worker: str, now: int, version: int | None = None) -> tuple[Run, Plan]:
+def claim(due: Stored, worker: str, now: int, version: int | None = None, code: int = 0) -> tuple[Run, Plan]:
     """`version` applies if the run has none yet. To resolve an unknown outcome, resend and then check `owned`."""
-    run = claimed(due.run, worker, now, version)
+    run = claimed(due.run, worker, now, version, code)
     return run, Plan([due.unchanged()], move(due.run, run))
 
 
-def claimed(run: Run, worker: str, now: int, version: int | None) -> Run:
+def claimed(run: Run, worker: str, now: int, version: int | None, code: int = 0) -> Run:
+    if run.claims == run.clean_claim or run.retried_at == run.updated_at:
+        run = replace(run, code=code)
     version = version if run.version is None else run.version
     ticket = run.ticket and replace(run.ticket, state="held")
     return with_status(run, "running", now, worker=worker, claims=run.claims + 1, version=version, ticket=ticket)

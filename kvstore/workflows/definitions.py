@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import linecache
+import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from types import MethodType
@@ -72,6 +74,13 @@ def _count(value: int, what: str) -> int:
 def _checksum(replay: Replay, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
     """With a codec there is none, since it would let a reader test guesses of the arguments."""
     return 0 if replay.payloads.codec else checksum(args, kwargs)
+
+
+def _code_of(function: Callable[..., Any]) -> int:
+    """A checksum that changes with the function or its source file, or 0."""
+    if (code := getattr(inspect.unwrap(function), "__code__", None)) is None:
+        return 0
+    return zlib.crc32(code.co_code + "".join(linecache.getlines(code.co_filename)).encode(errors="replace"))
 
 
 class _Definition:
@@ -148,6 +157,7 @@ class Workflow(_Definition, Generic[P, R]):
             Schedule(cron, timezone)
         self.origin = methods.origin_of(self.function, getattr(self.function, "__self__", None)) if name is None else ()
         self.version = _count(version, "version")
+        self.code = _code_of(self.function)
         self.timeout = None if timeout is None else _period(timeout, "timeout")
         self.retention = None if retention is None else _period(retention, "retention", zero=True)
         self.cron = cron

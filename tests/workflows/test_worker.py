@@ -5,11 +5,12 @@ import math
 
 import pytest
 
+from jepsen import simulate
 from kvstore.client import Client, Compacted, Timeout, Watch
 from kvstore.runs import keys, transitions
 from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.runs.store import find
-from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, step, wait_signal, workflow
+from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, patched, step, wait_signal, workflow
 from kvstore.workflows.dispatching.recovery import CRASHES_MAX
 from tests.workflows.simulated import job, metric, reach, serve, simulated, work
 
@@ -252,3 +253,46 @@ async def test_result_waits_through_an_outage_longer_than_the_request_timeout(cl
         assert not before.done() and not during.done()
         await cluster.heal()
         assert await before == await during == 0.1
+
+
+@pytest.mark.parametrize("ending", ["killed", "timed out", "failed"])
+def test_a_patch_does_not_move_a_step_that_was_interrupted(ending):
+    keys, audits = [], []
+
+    @step(retries=0)
+    async def credit():
+        keys.append(current().idempotency_key)
+        if len(keys) == 1:
+            await asyncio.sleep(0 if ending == "failed" else 3600)
+            raise KeyError
+
+    @workflow(name="refund")
+    async def old():
+        await credit()
+
+    @workflow(name="refund")
+    async def new():
+        audits.append(await patched("audit"))
+        if audits[-1]:
+            await work(0)
+        await credit()
+
+    async def main(cluster):
+        async with cluster.client() as kv:
+            runs = Workflows(kv)
+            await runs.start("refund", id="a")
+            if ending == "killed":
+                doomed = cluster.spawn(serve, cluster, old)
+                await asyncio.sleep(5)
+                await cluster.kill(doomed)
+            else:
+                async with Worker(kv, [old], shutdown_timeout=0):
+                    await asyncio.sleep(5)
+            if ending == "failed":  # a patch may be the correction that the retry needs
+                await runs.retry("a")
+            async with Worker(kv, [new]):
+                await runs.result("a")
+                await runs.result(await runs.start(new))
+        assert (audits, keys[0] == keys[1]) == ([ending == "failed", True], ending != "failed")
+
+    simulate(main, seeds=1, faults=False)

@@ -20,7 +20,7 @@ from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.records import Failure, Run
 from kvstore.workflows import logs, tracing
-from kvstore.workflows.definitions import Catalog
+from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.recovery import Recovery, delete_orphan
@@ -98,7 +98,7 @@ class Runner:
             raise UnreadableRecord("its due key holds the record of another run")
         if await self._arrivals.intercept(stored, due.key):
             return
-        run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
+        run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), *self._version_and_code(old))
         # Every replica executes the claim's reads. A run that has never been claimed has no journal to scan, and its
         # input cannot change while its record does not.
         arguments = None if old.claims else await self._kv.get(keys.input)
@@ -123,7 +123,7 @@ class Runner:
 
     async def start(self, new: Run, arguments: bytes, created: asyncio.Future[None]) -> None:
         """Create a run that is already claimed, and execute it. `created` gets the outcome of the creation."""
-        run = transitions.claimed(new, self._worker, new.created_at, max(self._catalog[new.name]))
+        run = transitions.claimed(new, self._worker, new.created_at, *self._version_and_code(new))
         keys = RunKeys(run.id)
         with self._claiming(run) as claim:
             try:
@@ -208,6 +208,10 @@ class Runner:
             tracing.end(span, outcome)
             metrics.running.dec()
             metrics.executions.labels(run.name, outcome).inc()
+
+    def _version_and_code(self, run: Run) -> tuple[int, int]:
+        workflow = served(self._catalog, run)
+        return max(self._catalog[run.name]), workflow.code if workflow else 0
 
     def _executing(self, run: Run) -> bool:
         claims = self._claims.get(run.id, ())

@@ -172,7 +172,7 @@ class Execution:
     # -- workflow code: no I/O
     def _recover(self) -> None:
         self._replay.pauses_on_error = self._workflow.on_error == "pause"
-        self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
+        self._replay.start(functools.partial(self._workflow.execute, self._journal.input), self._workflow.code)
         if self._replay.swap:
             logs.calls_swapped(self._run, self._replay.swap)
         self._collect(replayed=True)

@@ -113,13 +113,15 @@ class Replay(Scheduler):
         self._calls = 0
         self._time = self._began = max(run.continued_at or run.created_at, run.timeout_from or 0)
         self._timed_out = False
+        self._overtaken = False  # during `start`: other code may have begun a step that the journal does not show
 
     @property
     def replaying(self) -> bool:
         return self._repeating or self._unloaded or self.problem is not None
 
-    def start(self, body: Callable[[], Awaitable[bytes]]) -> None:
-        """Run the code up to the end of the journal. Raises NonDeterminism or CannotContinue."""
+    def start(self, body: Callable[[], Awaitable[bytes]], code: int = 0) -> None:
+        """Run the code, whose checksum is `code`, to the journal's end. Raises NonDeterminism or CannotContinue."""
+        self._overtaken = self.run.code not in (0, code) and code != 0 and self.run.claims > self.run.clean_claim + 1
         with self.entered():
             self._main = self.create_task(self._supervise(body))
             self._branches[self._main] = _Branch("")
@@ -133,7 +135,7 @@ class Replay(Scheduler):
             self.deliver(entry)
         if self._unreached:
             raise self._missing(next(iter(self._unreached.values())))
-        self._repeating = False
+        self._repeating = self._overtaken = False
 
     def deliver(self, entry: Entry) -> None:
         self.order = entry.order
@@ -213,8 +215,9 @@ class Replay(Scheduler):
 
     def patched(self, name: str) -> bool:
         if name not in self._patches:
-            # If the journal goes beyond this point, code without the patch has already passed it.
-            self._patches[name] = not self._unreached
+            # If the journal goes beyond this point, code without the patch has already passed it. A patch before
+            # an interrupted step would move that step, and so change its idempotency key.
+            self._patches[name] = not (self._unreached or self._overtaken)
             self._check_length()
             self.decided.append((name, self._patches[name]))
         return self._patches[name]
