@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import threading
+import time
 from collections import defaultdict
 from contextlib import suppress
 from unittest import mock
@@ -290,6 +291,46 @@ def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options,
             assert all(time - began >= waited for time in (run.finished_at + 0.1, *undone))
 
     simulate(main, seeds=1, faults=False)
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@pytest.mark.parametrize("options", [{}, {"concurrency": 1}])
+def test_no_compensation_or_next_run_overtakes_a_step_that_the_code_gave_up(kind, options):
+    events = []
+
+    def plain():
+        time.sleep(3)
+        events.append("booked")
+
+    async def cleans_up():
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(2)
+            events.append("booked")
+
+    @step
+    async def record(event):
+        events.append(event)
+
+    @workflow(**options)
+    async def trip(first):
+        if not first:
+            return await record("next")
+        if not options:
+            compensate(record, "next")
+        async with asyncio.timeout(1):
+            return await step(plain if kind == "plain" else cleans_up)()
+
+    async def main(cluster):
+        async with cluster.client() as kv, Worker(kv, [trip]):
+            runs = Workflows(kv)
+            for first in (True, False)[: 1 + bool(options)]:
+                await runs.start(trip, first)
+            await asyncio.sleep(5)
+
+    simulate(main, seeds=1, faults=False)
+    assert events == ["booked", "next"]
 
 
 @pytest.mark.parametrize("limited", ["parent", "workflow", "step"])

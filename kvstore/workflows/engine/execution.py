@@ -16,7 +16,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -34,7 +34,7 @@ from kvstore.workflows.engine.permits import Permit, Permits
 from kvstore.workflows.engine.replay import STEPS, Call, Outcome, Replay
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.engine.step_limits import StepLimits
-from kvstore.workflows.engine.stops import LONG_GRACE_MS, Stops
+from kvstore.workflows.engine.stops import LONG_GRACE_MS, THREAD_GRACE_MS, Stops
 from kvstore.workflows.engine.waits import Waits
 from kvstore.workflows.errors import CodecError, NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
 from kvstore.workflows.metrics import Result, WorkerMetrics
@@ -51,6 +51,11 @@ class State(enum.Enum):
     DRAINING = enum.auto()  # no step starts, and the run is released once those in flight are journalled
     FINISHING = enum.auto()  # the write that finishes the run may have been sent
     ENDED = enum.auto()
+
+
+class _Running(NamedTuple):
+    attempt: Attempt
+    task: asyncio.Task[None]
 
 
 class Execution:
@@ -86,8 +91,8 @@ class Execution:
         self._waits = Waits(self._journal)
         self._permits = Permits(limits, self._journal)
         self._ready: dict[Call, None] = {}  # steps that can start, unless their limits refuse them
-        self._running: dict[Call, asyncio.Task[None]] = {}
-        self._threads: dict[Attempt, None] = {}  # of an exclusive run, even if abandoned. They keep it in memory
+        self._running: dict[Call, _Running] = {}
+        self._stopping: dict[Attempt, None] = {}  # given up, but not ended. They keep the run in memory
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
         self._orphans: list[Entry] = []  # children to cancel
@@ -156,8 +161,8 @@ class Execution:
                     return result
         finally:
             self._state = State.ENDED
-            for task in self._running.values():
-                task.cancel()
+            for running in self._running.values():
+                running.task.cancel()
             if not self._loop.is_closed():
                 self._loop.call_soon(self._discard)
 
@@ -250,8 +255,10 @@ class Execution:
                 self._permits.withdraw(call, self._ready)
             self._waits.discard(call)
             self._interrupted.discard(call)
-            if (task := self._running.pop(call, None)) is not None:
-                task.cancel()
+            if (running := self._running.pop(call, None)) is not None:
+                running.task.cancel()
+                if self._stops.must_outlast(call, self._ready):
+                    self._await_end(running)
             if (entry := journal.entries.get(call.position)) is not None and entry.status == "waiting":
                 entry = replace(entry, status="cancelled", finished_at=journal.now())
                 (self._orphans.append if call.kind == "child" else journal.add)(entry)
@@ -297,7 +304,7 @@ class Execution:
             await journal.flush()
             await self._cancel_child(self._orphans[-1].ref)
             journal.add(self._orphans.pop())
-        children_end, abandoned = self._stops.children_end(), bool(self._threads) and not self._running
+        children_end, abandoned = self._stops.children_end(), bool(self._stopping) and not self._running
         held = children_end is not None or (abandoned and self._stops.waits_for_leftovers)
         if self._replay.outcome is not None and not held:
             if self._replay.outcome.status == "pending":
@@ -305,7 +312,7 @@ class Execution:
             return await self._finish(self._replay.outcome, self._replay.error)
         self._permits.expire()
         until, ready = self._next_time(children_end), () if held else self._ready
-        if not (self._running or self._threads):
+        if not (self._running or self._stopping):
             now, draining = journal.now(), self._state is State.DRAINING
             if not self._interrupted:
                 run = replace(run, clean_claim=run.claims)
@@ -359,9 +366,8 @@ class Execution:
                 del self._ready[call]
                 self._interrupted.discard(call)
                 attempt = self._new_attempt(call)
-                self._running[call] = task = self._loop.create_task(self._attempt(call, attempt))
-                if call.request.step.threaded and self._stops.exclusive:
-                    self._follow_thread(attempt, task)
+                task = self._loop.create_task(self._attempt(call, attempt))
+                self._running[call] = _Running(attempt, task)
                 if call.request.step.limit is not None:
                     task.add_done_callback(functools.partial(_give_back, permit, attempt))
         if transactional is None:
@@ -379,13 +385,16 @@ class Execution:
             self._report(entry, began)
         return True
 
-    def _follow_thread(self, attempt: Attempt, task: asyncio.Task[None]) -> None:
+    def _await_end(self, running: _Running) -> None:
         def ended() -> None:
-            del self._threads[attempt]
+            timer.cancel()
+            self._stopping.pop(running.attempt, None)
             self._changed.set()
 
-        self._threads[attempt] = None
-        task.add_done_callback(lambda _: attempt.after_thread(ended, LONG_GRACE_MS / 1000))
+        seconds = (LONG_GRACE_MS if self._stops.exclusive else THREAD_GRACE_MS) / 1000
+        self._stopping[running.attempt] = None
+        timer = self._loop.call_later(seconds, ended)
+        running.task.add_done_callback(lambda _: running.attempt.after_thread(ended, seconds))
 
     async def _attempt(self, call: Call, attempt: Attempt) -> None:
         began = self._loop.time()
@@ -398,6 +407,8 @@ class Execution:
             return
         finally:
             self._changed.set()
+        if self._stops.exclusive and call.request.step.threaded and call in self._running:
+            self._await_end(self._running[call])  # its thread may have timed out
         if entry is not None:
             self._attempted.append((call, entry))
             self._report(entry, began)

@@ -3,7 +3,7 @@
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
 Invariant: a run that is ending starts no step, such as a compensation, until the children that it has cancelled have
-           stopped or had their time. An exclusive run also waits for the threads that it has abandoned.
+           stopped or had their time. The same holds for the steps that its code has given up.
 """
 
 from __future__ import annotations
@@ -76,6 +76,13 @@ class Stops:
         if self.cancelled_at is None:
             return self._time_limit
         return max(self.cancelled_at + THREAD_GRACE_MS, after(self.cancelled_at, max(timeouts)))
+
+    def must_outlast(self, call: Call, ready: Iterable[Call]) -> bool:
+        """Whether a step that the code has given up must end before the run does, or before its compensations begin."""
+        replay, stopped = self._replay, not self._journal.entries.keys().isdisjoint(("cancel", "timeout", "unwind"))
+        if self.exclusive or (stopped and call.request.step.threaded):  # that thread has had its time
+            return self.exclusive
+        return bool(replay.compensations) or (replay.returned and any(one.kind == "compensation" for one in ready))
 
     @property
     def waits_for_leftovers(self) -> bool:
