@@ -4,12 +4,14 @@ import collections
 import dataclasses
 import enum
 import functools
+import ipaddress
 import itertools
 import re
 import threading
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from fractions import Fraction
 from pathlib import Path
 from random import Random
 from typing import Annotated, Any, Generic, TypeVar
@@ -464,6 +466,28 @@ def test_private_attributes_and_extras_keep_their_classes(value):
     sent = Notes(userName="a", total={"cents": 5})
     sent._anything = value
     assert [(one, type(one._anything)) for one in routes(sent, Notes)] == [(sent, type(sent._anything))] * 4
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        pydantic.SecretStr("token"),
+        pydantic.SecretBytes(b"token"),
+        pydantic.HttpUrl("https://example.com/a?b=1"),
+        pydantic.PostgresDsn("postgresql://a:1,b:2/c"),
+        ipaddress.ip_address("::1"),
+        ipaddress.ip_network("10.0.0.0/8"),
+        Fraction(1, 3),
+    ],
+)
+def test_secrets_urls_and_addresses_keep_their_classes_without_a_hint(value):
+    class Holder(pydantic.BaseModel):
+        options: dict[str, Any]
+        _hidden: Any = None
+
+    sent = Holder(options={"a": value})
+    sent._hidden = value
+    assert [(one.options["a"], one._hidden) for one in routes(sent, Holder)] == [(value, value)] * 4
 
 
 def test_extras_without_a_hint_keep_their_classes():

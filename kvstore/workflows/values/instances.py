@@ -16,7 +16,8 @@ import msgspec
 from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, snapshots
 
-STATE_PACKAGES = frozenset({"collections"})  # whose classes count as data in an instance's state
+# The packages whose classes count as data in an instance's state.
+STATE_PACKAGES = frozenset({"collections", "fractions", "ipaddress", "pydantic"})
 SAME_AS = "same as"  # in the state, the key of a map that stands for a field's own container. No snapshot is a map
 EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fields
 TYPED_EXTRAS = "typed extras"  # likewise those whose classes no hint names. Without it, they arrive as plain values

@@ -75,6 +75,11 @@ _KNOWN: dict[str, tuple[Callable[[Any], tuple[Any, ...]], Callable[..., Any]]] =
     "datetime.timezone": (lambda value: value.__getinitargs__(), dt.timezone),
     "zoneinfo.ZoneInfo": (lambda value: (value.key,), ZoneInfo),
     "pydantic_core.TzInfo": (lambda value: (value.utcoffset(None),), dt.timezone),
+    "pydantic_core.Url": (lambda value: (str(value),), lambda text: sys.modules["pydantic_core"].Url(text)),
+    "pydantic_core.MultiHostUrl": (
+        lambda value: (str(value),),
+        lambda text: sys.modules["pydantic_core"].MultiHostUrl(text),
+    ),
     "pathlib.PosixPath": (lambda value: (str(value),), PosixPath),
     "pathlib.PurePosixPath": (lambda value: (str(value),), PurePosixPath),
     "_io.BytesIO": (lambda value: (value.getvalue(), value.tell()), _buffer),
