@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import decimal
 import inspect
 import logging
 import traceback
@@ -225,6 +226,7 @@ class _Slots:
 
     async def _call(self, message: Message) -> BaseException | None:
         """Return the handler's exception. Not even SystemExit may end the client's event loop."""
+        decimal.setcontext(decimal.getcontext().copy())  # it is changed in place, so a copied Context would share it
         try:
             result = (
                 await _in_thread(self._threads, self._handler, message) if self._threads else self._handler(message)

@@ -1,6 +1,7 @@
 """`Queue.consume`, in virtual time and with a blocking client."""
 
 import asyncio
+import decimal
 import sys
 import threading
 import time
@@ -337,6 +338,18 @@ async def test_a_handler_that_ignores_its_cancellation_is_reported(cluster, kv):
         async with queue.consume(handle, timeout=1):
             await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
     assert "ignores its cancellation" in logged.output[0]
+
+
+@simulated
+async def test_a_handler_changes_only_its_own_decimal_context(cluster, kv):
+    def handle(message):
+        seen.append(decimal.getcontext().prec)
+        decimal.getcontext().prec = 3
+
+    seen, queue = [decimal.getcontext().prec], await filled(kv, 2)
+    async with queue.consume(handle):
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 0))
+    assert seen == [decimal.getcontext().prec] * 3 != [3] * 3
 
 
 def test_threads_that_exceed_the_timeout_are_replaced_within_a_bound():
