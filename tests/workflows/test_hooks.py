@@ -266,6 +266,22 @@ async def test_a_hook_that_fails_at_its_exit_fails_a_success_and_replaces_no_err
     assert sorted(attempts) == [False, True, True]
 
 
+@simulated
+async def test_a_plain_hook_surrounds_the_awaitable_that_a_plain_function_returns(cluster, kv, runs):
+    @contextmanager
+    def around_step():
+        token = TENANT.set("inside")
+        yield
+        TENANT.reset(token)
+
+    @workflow
+    async def flow():
+        return await step(lambda: on_loop.function(False), name="decorated")()
+
+    async with Worker(kv, [flow], around_step=around_step):
+        assert await runs.result(await runs.start(flow)) == "inside"
+
+
 @pytest.mark.parametrize(("blocks", "expected"), [("hook", ["rollback"]), ("step", ["charge", "rollback"])])
 def test_an_attempt_that_was_given_up_neither_begins_nor_commits(cluster, blocks, expected):
     events, blocked, release = [], threading.Event(), threading.Event()

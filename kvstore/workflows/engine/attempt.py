@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import inspect
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -216,7 +216,7 @@ class Attempt:
                         with Unforked():
                             result = call() if thread is None else await thread
                             if inspect.isawaitable(result):
-                                result = await result
+                                result = await (result if on_thread is _NOTHING else self._in_hook(result))
                     self._require_wanted()
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
@@ -237,6 +237,14 @@ class Attempt:
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
+
+    async def _in_hook(self, work: Awaitable[Any]) -> Any:
+        """A plain function has returned this, as a decorator of an async one does. Its thread has left the hook."""
+        assert self._supervisor.around_step is not None
+        async with hooks.Entered(self._supervisor.around_step(self._context)):
+            result = await work
+            self._require_wanted()
+            return result
 
     def _require_wanted(self) -> None:
         """Invariant: a hook, which may commit the step's work, sees an exception if the outcome will be discarded."""
