@@ -51,6 +51,7 @@ class Probe:
     asked: list[Entry] = field(default_factory=list)  # relays
     nacks_expected: int | None = None  # size of the first set of relays; None until the timeout
     nacks: list[bytes] = field(default_factory=list)
+    streams: int = 0  # TCP probes requested
 
 
 @dataclass(slots=True)
@@ -178,7 +179,11 @@ class Prober:
         if first:
             self._counters.indirect += 1
             probe.nacks_expected = len(probe.asked)
-            self._streams.append(StreamProbe(probe.entry.member.node, probe.entry.member.address, probe.ticket))
+            self._ask_stream(probe)
+
+    def _ask_stream(self, probe: Probe) -> None:
+        probe.streams += 1
+        self._streams.append(StreamProbe(probe.entry.member.node, probe.entry.member.address, probe.ticket))
 
     def ping(self, member: Member, ticket: int | None = None) -> None:
         """Send a ping. A suspect or dead member also gets its own record, so that it can refute (Lifeguard 4.3)."""
@@ -210,9 +215,13 @@ class Prober:
         self._awareness.shift(-1)
 
     def stream_answer(self, ticket: int, ok: bool) -> None:
-        if ok and self._probe is not None and self._probe.ticket == ticket:
+        if (probe := self._probe) is None or probe.ticket != ticket:
+            return
+        if ok:
             self._counters.stream_saved += 1
             self._succeed()
+        elif probe.streams == 1:  # a local pause extends the probe, but not the timeout of its connection
+            self._ask_stream(probe)
 
     # --- incoming packets
 

@@ -34,6 +34,7 @@ FAST = GossipSettings(
     push_pull_seconds=0.5,
     sync_seconds=0.1,
     sync_patience_seconds=0.5,
+    late_seconds=0.025,  # far below the time for a TCP probe, which a pause that goes unnoticed could use up
 )
 
 

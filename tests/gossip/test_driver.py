@@ -8,6 +8,7 @@ import asyncio
 import logging
 import random
 import socket
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 
@@ -104,6 +105,23 @@ async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
         await until(lambda: min(one.stream_saved for one in saved) >= 3)
         assert told(one, "n3") == told(two, "n3") == [ALIVE]
         assert one.state("n3") == ALIVE
+
+
+@pytest.mark.parametrize("seconds", [0.15, 0.3])
+async def test_a_pause_during_a_tcp_probe_suspects_nobody(seconds, monkeypatch) -> None:
+    """The shorter pause outlasts the probe's deadline, and the longer one also the timeout of its connection."""
+    async with cluster(2) as (one, two):
+        answers, paused = one.driver._push_pull.answers, []
+
+        async def pausing(*args, **options):
+            if not paused:
+                paused.append(asyncio.get_running_loop().call_soon(time.sleep, seconds))
+            return await answers(*args, **options)
+
+        monkeypatch.setattr(one.driver._push_pull, "answers", pausing)
+        two.endpoint.cut = True
+        await until(lambda: one.driver._swim.counters.stream_saved)
+        assert told(one, "n2") == [ALIVE]
 
 
 async def test_a_restarted_node_is_another_incarnation_and_old_datagrams_of_it_are_refused() -> None:
