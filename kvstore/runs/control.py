@@ -67,7 +67,7 @@ async def signal(
     """
     escape_name(name, "signal name")
     _check_size("signal", value, SIGNAL_BYTES_MAX)
-    keys, message = RunKeys(run_id), Message("signal", now, signal_id, name, value)
+    keys, message = RunKeys(run_id), Message("signal", now, signal_id, name, value, noted=True)
     key, count = keys.signal(signal_id), Put(0, keys.signals, b"")
     new = Plan([Compare(key, "version", "==", 0)], [])
     for _ in _attempts(run_id):

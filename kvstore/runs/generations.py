@@ -59,6 +59,7 @@ def next_generation(run: Run, now: int, *, nonce: str, version: int, signals_rea
         clean_claim=run.claims,
         crashes=0,
         retried_at=None,
+        noted=False,
         ticket=run.ticket and replace(run.ticket, state="continued"),
     )
 

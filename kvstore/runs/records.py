@@ -109,6 +109,12 @@ class Run(Record, frozen=True):
     code: int = 0  # `Workflow.code` of the first claim after the last clean one or retry, which may have begun a step
     exclusive: bool = False  # an ancestor must keep its runs apart, so none of this run's work may outlast it
     resumed: bool = False  # the last retry continued a paused run, and did not begin a finished one again
+    noted: bool = False  # the starter did not know the hints, and noted every instance of the input: see envelope.py
+
+    @property
+    def after_interruption(self) -> bool:
+        """Whether an owner before the latest may have been interrupted in a step."""
+        return self.claims > self.clean_claim + 1
 
 
 class Entry(Record, frozen=True):
@@ -149,6 +155,7 @@ class Message(Record, frozen=True):
     value: bytes | None = None  # a payload
     error: Failure | None = None  # a child's failure, or why no wait has taken a signal so far
     notes: bytes = b""  # as in Entry
+    noted: bool = False  # as in Run
 
 
 class Published(Record, frozen=True):

@@ -261,7 +261,8 @@ class Workflows(Recipe[C]):
             raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")
         nonce = self._random_id()
         run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
-        return options.apply(run if isinstance(workflow, str) else replace(run, origin=workflow.origin)), arguments
+        run = replace(run, noted=True) if isinstance(workflow, str) else replace(run, origin=workflow.origin)
+        return options.apply(run), arguments
 
     def _now(self) -> int:
         return int(self._kv.time() * 1000)

@@ -219,9 +219,8 @@ class Workflow(_Definition, Generic[P, R]):
         if problem := methods.clash(self.name, self.origin, replay.run.origin):
             replay.refuse(f"the run was started for another class. {problem}. Then retry the run")
         replay.signature = self.signature
-        args, kwargs = replay.receive_input(
-            arguments, lambda data: self.signature.receive_arguments(data, replay.payloads)
-        )
+        payloads = replay.payloads.reading(noted=replay.run.noted)
+        args, kwargs = replay.receive_input(arguments, lambda data: self.signature.receive_arguments(data, payloads))
         return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
 
 

@@ -125,7 +125,7 @@ class WorkflowEndpoint:
         return document(request, {"id": run_id, "deleted": deleted})
 
     def _new_run(self, request: web.Request, run_id: str, body: StartRun) -> Run:
-        run = new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now())
+        run = replace(new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now()), noted=True)
         parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
         return body.options().apply(replace(run, trace=traces.from_headers(parent, ",".join(states))))
 

@@ -135,7 +135,7 @@ class Arrivals:
         found, gate = await self._kv.get_record(RunKeys(run.id).input), digest(None)
         reason = workflow.flow.description
         try:
-            gate = workflow.gate(found.value if found else b"", self._payloads)
+            gate = workflow.gate(found.value if found else b"", self._payloads.reading(noted=run.noted))
         except Exception as error:
             if not await self._kv.get_record(RunKeys(run.id).cancel):  # otherwise it could never end
                 cause = Failure.of(error)

@@ -181,7 +181,7 @@ class Execution:
         if self._replay.swap:
             logs.calls_swapped(self._run, self._replay.swap)
         self._collect(replayed=True)
-        if self._run.claims > self._run.clean_claim + 1:
+        if self._run.after_interruption:
             now = self._journal.now()
             for retry in [call for call in self._waits.calls if call.kind in STEPS and self._waits.end_of(call, now)]:
                 self._waits.discard(retry)

@@ -121,7 +121,7 @@ class Replay(Scheduler):
 
     def start(self, body: Callable[[], Awaitable[bytes]], code: int = 0) -> None:
         """Run the code, whose checksum is `code`, to the journal's end. Raises NonDeterminism or CannotContinue."""
-        self._overtaken = self.run.code not in (0, code) and code != 0 and self.run.claims > self.run.clean_claim + 1
+        self._overtaken = self.run.code not in (0, code) and code != 0 and self.run.after_interruption
         with self.entered():
             self._main = self.create_task(self._supervise(body))
             self._branches[self._main] = _Branch("")

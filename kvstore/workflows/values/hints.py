@@ -50,6 +50,7 @@ class Shape(NamedTuple):
     foreign: tuple[type, ...]  # those that need a converter
     problem: str  # why no converter can help
     active: bool  # decoding it may run hooks, validators or default factories
+    converts: bool  # one of the records has attrs converters, which msgspec does not run
     named: dict[str, Any]  # the hints that it mentions, by the names of their classes
 
     @property
@@ -342,6 +343,7 @@ def _shape(root: Any) -> Shape:
         tuple(foreign),
         problem,
         any(map(is_active, records)),
+        any(field.converter for one in records for field in getattr(one, "__attrs_attrs__", ())),
         named,
     )
 

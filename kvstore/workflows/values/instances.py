@@ -7,7 +7,7 @@ import functools
 import inspect
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
@@ -40,6 +40,7 @@ class Plan:
         self.root = bool(getattr(kind, "__pydantic_root_model__", False))
         self.private = frozenset(getattr(kind, "__private_attributes__", ()))
         self.allows_extras = self.base_model and kind.model_config.get("extra") == "allow"
+        self.converted = [one.name for one in getattr(kind, "__attrs_attrs__", ()) if one.converter]
         self.has_code = hints.has_hooks(kind) or hints.has_own_init(kind)
         self.overriding = next((one.__name__ for one in kind.__mro__ if _overrides(one, names)), "")
         self._caches_hash = _CACHED_HASH in getattr(getattr(kind.__hash__, "__code__", None), "co_names", ())
@@ -124,18 +125,21 @@ class Plan:
         if len(found) == len(self.keys):
             return found
         with preserving(found):
-            record = self.construct(found) if self.base_model or self.struct else self._assemble(found)
+            record = self.construct(found) if self.base_model or self.struct else self._assemble(found, {})
         if absent := [name for name in self.keys if not hasattr(record, name)]:
             raise ValueError(f"Object missing required field `{absent[0]}`")
         return {name: found[name] if name in found else getattr(record, name) for name in self.keys}
 
-    def construct(self, found: dict[str, Any]) -> Any:
-        """Run the hooks that follow `__init__`, which may itself convert its arguments, and no model's validators."""
+    def construct(self, found: dict[str, Any], sent: Mapping[str, Any] | None = None) -> Any:
+        """Run the hooks that follow `__init__`, which may itself convert its arguments, and no model's validators.
+
+        With `sent`, attrs converters run too. It has their fields as they were before the hints applied.
+        """
         if self.base_model:
             return self.kind.model_construct(**found)
         if self.struct:
             return self.kind(**found)
-        record = self._assemble(found)
+        record = self._assemble(found, sent)
         if hasattr(self.kind, "__attrs_attrs__"):
             sys.modules["attr"].validate(record)
         for hook in hints.HOOKS:
@@ -151,7 +155,7 @@ class Plan:
                 return self.kind(**found)
         return self.construct(found)
 
-    def _assemble(self, found: dict[str, Any]) -> Any:
+    def _assemble(self, found: dict[str, Any], sent: Mapping[str, Any] | None) -> Any:
         record = self.blank()
         for field in hints.declared_fields(self.kind):
             if field.name in found:
@@ -162,11 +166,24 @@ class Plan:
                 value = getattr(field.default, "default", field.default) if self.model else field.default
                 if value is dataclasses.MISSING or repr(value) in ("NOTHING", "PydanticUndefined"):
                     raise ValueError(f"Object missing required field `{field.name}`")
+            if sent is not None and field.name in self.converted and (field.name in sent or field.name not in found):
+                value = _convert(record, field, value, sent.get(field.name, value))
             object.__setattr__(record, field.name, value)
         return record
 
 
 plan_of: Callable[[Any], Plan] = functools.lru_cache(1024)(Plan)
+
+
+def _convert(record: Any, field: Any, hinted: Any, sent: Any) -> Any:
+    """A converter may expect the hinted class, as `datetime.astimezone` does, or make it, as `fromisoformat` does."""
+    convert, others = field.converter, []
+    if hasattr(convert, "takes_self"):  # an attrs.Converter
+        convert, others = convert.converter, [record] * convert.takes_self + [field] * convert.takes_field
+    if hinted is not sent:
+        with suppress(TypeError, AttributeError, LookupError):
+            return convert(hinted, *others)
+    return convert(sent, *others)
 
 
 def _overrides(kind: type, fields: tuple[str, ...]) -> bool:

@@ -67,6 +67,9 @@ class Payloads:
     converter: Converter | None = None
     codec: Codec | None = None
     rules: bool = True  # False in a run that behaves as it did in 0.3.0
+    # The payloads to be read have a note for every instance, so attrs converters have seen none of their other maps.
+    # Releases before 0.5.0 store instances as bare maps, which must not be converted again.
+    noted: bool = False
 
     @classmethod
     def of(cls, converter: Converter | None, codec: Codec | None) -> Payloads:
@@ -79,6 +82,9 @@ class Payloads:
 
     def under(self, rules: int) -> Payloads:
         return self if rules else dataclasses.replace(self, rules=False)
+
+    def reading(self, *, noted: bool) -> Payloads:
+        return dataclasses.replace(self, noted=True) if noted and self.rules else self
 
     def encode(self, value: object, what: str = "the value", limit: int = PAYLOAD_BYTES_MAX) -> bytes:
         """For a reader whose hint is unknown. Raises PayloadError, whose message calls the value `what`."""
@@ -184,10 +190,11 @@ class Payloads:
             if not self.rules:
                 with suppress(*_ERRORS):  # whatever 0.3.0 could read stays the same
                     return msgspec.msgpack.decode(envelope.split(data)[0], type=hint), False
-            if not data.startswith(envelope.NOTED) and (shape := hints.shape(hint)).native:
+            shape = hints.shape(hint)
+            if shape.native and not (data.startswith(envelope.NOTED) or (self.noted and shape.converts)):
                 return msgspec.msgpack.decode(data, type=hint), shape.active
             data = self.load(data)
-        reader = Reader(self.converter, whole=data.whole)
+        reader = Reader(self.converter, whole=data.whole, noted=self.noted)
         return reader.read(data.value, hint), reader.validated
 
     def load(self, data: bytes) -> Node:
@@ -248,6 +255,12 @@ def _needs_classes(value: object, hint: Any) -> bool:
     except _ERRORS:
         return False
     return not shape.native or shape.active or shape.has_subclasses
+
+
+def _converts(hint: Any) -> bool:
+    with suppress(*_ERRORS):
+        return hint is not Any and hints.shape(hint).converts
+    return False
 
 
 def _records(hint: Any) -> tuple[type, ...]:
@@ -334,7 +347,10 @@ class Signature:
     ) -> bytes:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
         data = self._write_arguments(arguments, keywords or {}, payloads)
-        self._read_arguments(data, payloads)
+        converts = _converts(self._all_parameters)
+        call, validated = self._read_arguments(data, payloads.reading(noted=converts))
+        if converts and validated:  # see `_converted`
+            data = self._write_arguments(*call, payloads)
         return _stored_input(data, payloads)
 
     def decode_arguments(self, data: bytes, payloads: Payloads = PLAIN) -> Arguments:
@@ -392,11 +408,24 @@ class Signature:
         except PayloadError:
             hint = Any
         try:
-            return payloads.seal(payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint))
+            data = payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint)
+            return payloads.seal(self._converted(data, hint, payloads) if _converts(hint) else data)
         except PayloadError as error:
             if payloads.codec is None and payloads.rules:  # the message is all that remains of the value
                 error.args = (f"{error}. It returned {_BRIEFLY.repr(value)}",)
             raise
+
+    def _converted(self, data: bytes, hint: Any, payloads: Payloads) -> bytes:
+        """Only the writer can tell that the maps in a result are no instances, and so need their attrs converters."""
+        try:
+            value, validated = payloads.reading(noted=True).read(data, hint, self._output)
+        except PayloadError:
+            try:
+                payloads.read(data, hint, self._output)
+            except PayloadError:
+                return data  # the reader refuses it too, and keeps it for a corrected hint
+            raise
+        return payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint) if validated else data
 
     def decode_result(self, data: bytes, payloads: Payloads = PLAIN) -> Any:
         return payloads.decode(data, self._result, self._output)

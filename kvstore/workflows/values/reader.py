@@ -59,12 +59,13 @@ class Renamed(_LosesFields):
 
 
 class Reader:
-    """`whole` is whether the payload has instances that were stored whole."""
+    """`whole` is whether the payload has instances that were stored whole. For `noted`, see `Payloads`."""
 
-    def __init__(self, converter: Converter | None, *, whole: bool) -> None:
+    def __init__(self, converter: Converter | None, *, whole: bool, noted: bool) -> None:
         self.validated = False  # another reading may give another value, for example because validators have run
         self._converter = converter
         self._whole = whole
+        self._noted = noted
         self._enclosing: list[Plan] = []  # of the instances that are being rebuilt
         self._packages: dict[str, set[str]] = {}  # those that have loaded a class, by its name
 
@@ -73,7 +74,7 @@ class Reader:
             return node
         shape = hints.shape(hint)
         rebuilds = self._whole and shape.records and (shape.active or self._enclosing or shape.has_subclasses)
-        if shape.native and not rebuilds:
+        if shape.native and not rebuilds and not (self._noted and shape.converts):
             self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
         if (bare := hints.bare(hint)) is not hint:
@@ -138,10 +139,18 @@ class Reader:
                     return self._rebuild(node, hint, plan)
             self.validated = True
             return instances.validate(self._unvalidated(unwrap(node), plan.kind), hint)
-        found = self._fields(_by_field(node, plan)[0], hint, plan, _NO_NOTE)[0]
+        stored = _by_field(node, plan)[0]
+        sent = {name: _strip(stored[name]) for name in plan.converted if name in stored} if self._noted else None
+        others = {name: one for name, one in stored.items() if name not in (sent or ())}
+        found = self._fields(others, hint, plan, _NO_NOTE)[0]
+        for name, value in (sent or {}).items():
+            try:
+                found[name] = self.read(stored[name], hints.fields(hint)[name])
+            except (msgspec.ValidationError, TypeError, ValueError):  # its converter may make it fit
+                found[name] = value
         if hints.is_record(plan.kind):
             self.validated |= hints.is_active(plan.kind)
-            return plan.construct(found)
+            return plan.construct(found, sent)
         if missing := sorted(getattr(plan.kind, "__required_keys__", set()) - found.keys()):
             raise ValueError(f"Object missing required field `{missing[0]}`")
         return plan.kind(**found)
