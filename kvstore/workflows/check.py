@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from kvstore.client import Client, Item
-from kvstore.runs import gates, queries, store
+from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Failure, Run, decode
 from kvstore.runs.rules import RULES
@@ -149,19 +149,20 @@ class _Checker:
 
     def _replay(self, workflow: Workflow[..., Any], run: Run, contents: store.Contents) -> Finding | None:
         entries, payloads = contents.journal, self._settings.payloads
-        replay = _Rehearsal(run, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
+        claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)
+        replay = _Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
         if replay.rules > RULES:
             return "pause", "the run needs a newer release"
         if gates.needs_gate(run):
             try:
-                workflow.gate(contents.input or b"", payloads)
+                workflow.gate(contents.input or b"", payloads.reading(noted=run.noted))
             except Exception as error:
                 return "pause", f"its limit_key fails: {type(error).__name__}: {Failure.of(error).message}"
         replay.pauses_on_error = workflow.on_error == "pause"
         # The watchdog writes only after a lease is lost, and this journal has none to lose.
         replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
         try:
-            replay.start(functools.partial(workflow.execute, contents.input or b""))
+            replay.start(functools.partial(workflow.execute, contents.input or b""), workflow.code)
             if replay.swap:
                 return "swap", replay.swap
             if replay.error is None:
@@ -186,7 +187,7 @@ def _rejection(replay: Replay, contents: store.Contents) -> Finding | None:
         problems = []
         for hint in hints:
             try:
-                replay.payloads.decode(signal.value, hint, f"signal {signal.name!r}")
+                replay.payloads.reading(noted=signal.noted).decode(signal.value, hint, f"signal {signal.name!r}")
             except PayloadError as error:
                 problems.append(str(error))
         if problems and len(problems) == len(hints):

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from unittest import TestCase
 
-from kvstore.workflows import Worker, compensate, current, sleep, step, wait_signal, workflow
+from kvstore.workflows import Worker, compensate, current, patched, sleep, step, wait_signal, workflow
 from tests.workflows.simulated import job, reach, simulated, work
 
 
@@ -47,6 +47,24 @@ async def test_each_kind_of_change_is_reported_without_any_effect(cluster, kv, r
     assert await verdicts(kv, deployed("raise", on_error="pause")) == {"waiting": "pause", "pending": "pause"}
     assert await verdicts(kv, deployed(version=2)) == {"waiting": "missing"}
     assert [item async for item in kv.scan(prefix="")] == before
+
+
+@simulated
+async def test_a_patch_before_an_interrupted_step_is_judged_as_a_worker_would(cluster, kv, runs):
+    @workflow(name="refund")
+    async def old():
+        await work(3600)
+
+    @workflow(name="refund")
+    async def new():
+        if not await patched("audit"):
+            raise KeyError("a bug in the old path")
+
+    await runs.start("refund", id="a")
+    async with Worker(kv, [old], shutdown_timeout=0):
+        await reach(cluster, runs, "a", "running")
+        await asyncio.sleep(1)
+    assert await verdicts(kv, new) == {"a": "fail"}
 
 
 @simulated
