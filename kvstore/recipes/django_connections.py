@@ -51,6 +51,7 @@ def _database() -> Any:
 def _close_old() -> None:
     if (database := _database()) is not None:
         try:
+            database.reset_queries()  # which it logs if DEBUG is set
             database.close_old_connections()
         except Exception as error:  # work that has succeeded must not be repeated for this
             log.warning("cannot close Django's old database connections: %r", error)

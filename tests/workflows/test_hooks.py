@@ -159,6 +159,7 @@ from kvstore.recipes import Queue
 from kvstore.workflows import Worker, step, workflow
 
 def query(*_):
+    assert not connection.queries
     with connection.cursor() as cursor:
         cursor.execute("select 1")
     connection.connection.close()  # as when the database restarts
@@ -174,7 +175,7 @@ async def report(configured):
 handled = threading.Semaphore(0)
 with SyncClient(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
     worker.runs.result(worker.runs.start(report, False))
-    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[2]}})
+    settings.configure(DEBUG=True, DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[2]}})
     django.setup()
     queue = Queue(kv, "reports", max_attempts=1)
     with queue.consume(query):
