@@ -22,6 +22,7 @@ from msgspec import msgpack
 SEALED = b"\xc1s"
 NOTED = b"\xc1n"
 _NOTED_INPUT = b"\x83\xa6$notes"  # a map of three entries, and its first key
+INPUT_BYTES = 32  # that `as_input` adds at most
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -31,6 +32,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     zone: str = ""
     # Since 0.5.0:
     setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
+    digits: str = ""  # of a JSON number that the stored float only approximates
     factory: str = ""  # the name of a defaultdict's, if that is a built-in class
     whole: bool = False  # the stored form is a finished instance, so a reader runs none of its validators
     package: str = ""  # of its class, to tell that from the classes of libraries that have the same name

@@ -1,6 +1,7 @@
 """attrs converters run once on data from outside, and never on an instance."""
 
 import asyncio
+import dataclasses
 from datetime import UTC, date, datetime
 
 import attrs
@@ -129,3 +130,13 @@ async def test_json_from_http_is_converted():
             body = {"name": "fee", "value": {"cents": 6}, "start": {"name": "echo", "input": {"cents": 5}}}
             (await http.post("/v1/workflows/default/a/signal", json=body)).raise_for_status()
         assert await Workflows(kv).result("a") == [500, 600]
+
+
+@pytest.mark.parametrize(
+    ("define", "field", "hook"),
+    [(attrs.define, attrs.field, "__attrs_post_init__"), (dataclasses.dataclass, dataclasses.field, "__post_init__")],
+)
+def test_json_may_leave_a_field_to_a_hook(define, field, hook):
+    body = {"__annotations__": {"net": int, "gross": int}, "gross": field(init=False)}
+    kind = define(type("Sum", (), body | {hook: lambda self: setattr(self, "gross", 2 * self.net)}))
+    assert payload.PLAIN.reading(noted=True).receive(payload.encode({"net": 1}), kind, "it").value == kind(1)

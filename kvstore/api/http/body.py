@@ -67,7 +67,16 @@ def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
     return decode_body(decode, data.removeprefix(codecs.BOM_UTF8), what)
 
 
-def decode_document(data: bytes, content_type: str, what: str, *, json: Any, packed: Any, objects_max: int = 0) -> Any:
+def decode_document(
+    data: bytes,
+    content_type: str,
+    what: str,
+    *,
+    json: Any,
+    packed: Any,
+    objects_max: int = 0,
+    float_hook: Callable[[str], Any] | None = None,
+) -> Any:
     """Decode a body as the type `json` or `packed`, according to its Content-Type.
 
     Raises Invalid, or TooLarge as soon as it has met more than `objects_max` CountedObjects.
@@ -77,7 +86,7 @@ def decode_document(data: bytes, content_type: str, what: str, *, json: Any, pac
         if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
             return decode_body(msgspec.msgpack.Decoder(packed).decode, data, what)
         if content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
-            return decode_json(msgspec.json.Decoder(json).decode, data, what)
+            return decode_json(msgspec.json.Decoder(json, float_hook=float_hook).decode, data, what)
     except _TooManyObjects:
         raise TooLarge(f"the {what} has too many entries; at most {objects_max} are allowed") from None
     finally:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, NotFound
-from kvstore.runs import records
+from kvstore.runs import envelope, json_numbers, records
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import (
     DELAY_SECONDS_MAX,
@@ -17,6 +17,7 @@ from kvstore.runs.limits import (
     NAME_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
     PRIORITY_MAX,
+    SIGNAL_BYTES_MAX,
     TAG_VALUE_BYTES_MAX,
     TAGS_MAX,
 )
@@ -48,11 +49,10 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
         return StartOptions(self.priority, self.delay, self.tags)
 
     def payload(self) -> bytes:
-        if self.input is msgspec.UNSET:
-            return _payload(self.args or [])
-        if self.args is not msgspec.UNSET:
+        if self.input is not msgspec.UNSET and self.args is not msgspec.UNSET:
             raise Invalid("specify either input or args")
-        return _payload([self.input])
+        args = self.args or [] if self.input is msgspec.UNSET else [self.input]
+        return envelope.as_input(_payload(args, PAYLOAD_BYTES_MAX))
 
 
 class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
@@ -64,12 +64,12 @@ class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
     start: StartRun | msgspec.UnsetType = msgspec.UNSET
 
     def payload(self) -> bytes:
-        return _payload(self.value)
+        return _payload(self.value, SIGNAL_BYTES_MAX)
 
 
-def _payload(value: Any) -> bytes:
+def _payload(value: Any, limit: int) -> bytes:
     try:
-        return msgspec.msgpack.encode(value)
+        return json_numbers.encode(value, limit)
     except (OverflowError, RecursionError) as error:
         raise Invalid(f"the payload cannot be stored: {error}") from None
 

@@ -34,7 +34,7 @@ from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, STAMP_AHEAD_MS_MAX, Limits
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.meta.policy import Access
-from kvstore.runs import control, queries, traces
+from kvstore.runs import control, json_numbers, queries, traces
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run
@@ -142,7 +142,10 @@ class WorkflowEndpoint:
 
     async def _body(self, request: web.Request, kind: type[_T]) -> _T:
         data = await self._bodies.read(request, BODY_BYTES_MAX, "body")
-        return cast(_T, decode_document(data, request.content_type, "body", json=kind, packed=kind))
+        body = decode_document(
+            data, request.content_type, "body", json=kind, packed=kind, float_hook=json_numbers.parse
+        )
+        return cast(_T, body)
 
 
 def _default_id(request: web.Request) -> str:

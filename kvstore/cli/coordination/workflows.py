@@ -17,7 +17,7 @@ from kvstore.cli.durations import parse_delay
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, visible
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.runs import control, queries, store, views
+from kvstore.runs import control, json_numbers, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.runs.records import FINISHED, STATUSES
 from kvstore.runs.tags import parse_tags
@@ -57,7 +57,7 @@ def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def parse_json(text: str) -> list[Any]:
     """The value in a list, so that `null` differs from a missing option."""
     try:
-        return [msgspec.json.decode(text)]
+        return [msgspec.json.Decoder(float_hook=json_numbers.parse).decode(text)]
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"""{error}. A string needs double quotes, as in '"text"'""") from None
 

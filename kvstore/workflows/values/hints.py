@@ -50,7 +50,7 @@ class Shape(NamedTuple):
     foreign: tuple[type, ...]  # those that need a converter
     problem: str  # why no converter can help
     active: bool  # decoding it may run hooks, validators or default factories
-    converts: bool  # one of the records has attrs converters, which msgspec does not run
+    converts: bool  # see `converts`
     named: dict[str, Any]  # the hints that it mentions, by the names of their classes
 
     @property
@@ -85,6 +85,13 @@ def has_hooks(kind: Any) -> bool:
     """Whether creating an instance runs code that may change or refuse the fields."""
     checked = any(one.validator or one.converter for one in getattr(kind, "__attrs_attrs__", ()))
     return is_model(kind) or checked or any(hasattr(kind, hook) for hook in HOOKS)
+
+
+def converts(kind: Any) -> bool:
+    """Whether the class has attrs converters, which msgspec skips, or fields that it demands and a hook may set."""
+    if is_model(kind) or issubclass(kind, msgspec.Struct):
+        return False
+    return any(getattr(one, "converter", None) or (not one.init and has_hooks(kind)) for one in declared_fields(kind))
 
 
 def has_own_init(kind: Any) -> bool:
@@ -343,7 +350,7 @@ def _shape(root: Any) -> Shape:
         tuple(foreign),
         problem,
         any(map(is_active, records)),
-        any(field.converter for one in records for field in getattr(one, "__attrs_attrs__", ())),
+        any(map(converts, records)),
         named,
     )
 

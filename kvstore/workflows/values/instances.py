@@ -165,6 +165,8 @@ class Plan:
             else:
                 value = getattr(field.default, "default", field.default) if self.model else field.default
                 if value is dataclasses.MISSING or repr(value) in ("NOTHING", "PydanticUndefined"):
+                    if sent is not None and not field.init:  # a hook may set it
+                        continue
                     raise ValueError(f"Object missing required field `{field.name}`")
             if sent is not None and field.name in self.converted and (field.name in sent or field.name not in found):
                 value = _convert(record, field, value, sent.get(field.name, value))

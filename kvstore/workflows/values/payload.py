@@ -34,7 +34,7 @@ from kvstore.workflows.values import hints
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import plan_of
-from kvstore.workflows.values.reader import Noted, Reader, Renamed, check_layout, unwrap, with_typed_keys
+from kvstore.workflows.values.reader import Noted, Reader, Renamed, check_layout, unwrap, with_digits, with_typed_keys
 from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
@@ -68,7 +68,8 @@ class Payloads:
     codec: Codec | None = None
     rules: bool = True  # False in a run that behaves as it did in 0.3.0
     # The payloads to be read have a note for every instance, so attrs converters have seen none of their other maps.
-    # Releases before 0.5.0 store instances as bare maps, which must not be converted again.
+    # Releases before 0.5.0 store instances as bare maps, which must not be converted again. They also
+    # round long numbers, so a run that one of them has handled goes on without the digits.
     noted: bool = False
 
     @classmethod
@@ -176,14 +177,22 @@ class Payloads:
         """As `decode`, without the codec. Also returns whether validators or default factories may have run."""
         with _reading(what, hint):
             data = data if isinstance(data, Node) else _without_layouts(data, hint)
+            if self.rules and isinstance(data, bytes) and data.startswith(envelope.NOTED):
+                data = self.load(data)
+            changed = False
+            if isinstance(data, Node) and data.long_numbers:
+                exact = with_digits(data.value, hint if self.noted else Any)
+                changed = exact != with_digits(data.value, Any)
+                data = msgspec.msgpack.encode(exact)
             try:
-                return self._read(data, hint)
+                value, validated = self._read(data, hint)
             except Exception:
                 # Only data that is otherwise refused gets other keys, so no run sees a value change.
                 node = data if isinstance(data, Node) else self.load(data)
                 if not self.rules or (typed := with_typed_keys(node.value, hint)) == node.value:
                     raise
-                return self._read(Node(typed, node.whole), hint)
+                value, validated = self._read(Node(typed, node.whole), hint)
+            return value, validated or changed
 
     def _read(self, data: bytes | Node, hint: Any) -> tuple[Any, bool]:
         if not isinstance(data, Node):
@@ -203,7 +212,7 @@ class Payloads:
         if any(note.offset is not None for note in heeded) and (run := _calling_run()) is not None:
             run.require_rules("a datetime has kept its offset")
         value = envelope.decode(body, notes, Noted, offsets=self.rules, zones=True)
-        return Node(value, any(note.whole for note in heeded))
+        return Node(value, any(note.whole for note in heeded), any(note.digits for note in heeded))
 
     def check(self, hint: Any, what: str) -> None:
         """Raises PayloadError if values of this type cannot arrive. Runs of 0.3.0 only find out if they have to."""
@@ -227,6 +236,7 @@ class Node:
 
     value: Any
     whole: bool  # the payload has instances that were stored whole
+    long_numbers: bool = False  # it is JSON, whose only notes are digits
 
 
 PLAIN = Payloads()
@@ -394,7 +404,7 @@ class Signature:
             if data.startswith(envelope.NOTED):
                 call = unwrap((node := payloads.load(data)).value)
                 args, kwargs = (call, {}) if isinstance(call, list) else (unwrap(call["args"]), call["kwargs"])
-                part = partial(Node, whole=node.whole)
+                part = partial(Node, whole=node.whole, long_numbers=node.long_numbers)
                 return list(map(part, args)), {key: part(one) for key, one in kwargs.items()}
             call = _CALL.decode(data)
         except _ERRORS as error:

@@ -15,6 +15,7 @@ import itertools
 import re
 from collections import abc, defaultdict, deque
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any, get_args
 
 import msgspec
@@ -322,27 +323,44 @@ class Reader:
 
 def with_typed_keys(node: Any, hint: Any) -> Any:
     """The keys of JSON are strings. Converts those for which the hint names another type, such as int."""
+
+    def change(value: Any, hint: Any) -> Any:
+        if isinstance(value, dict) and len(arguments := get_args(hint)) == 2:
+            with suppress(msgspec.ValidationError, TypeError):
+                keys = [_typed_key(key, arguments[0]) if isinstance(key, str) else key for key in value]
+                if len(set(keys)) == len(keys):  # "1" and "1.0" must not become one entry
+                    return dict(zip(keys, value.values(), strict=True))
+        return value
+
+    return _along_hint(change, node, hint)
+
+
+def with_digits(node: Any, hint: Any) -> Any:
+    """JSON without its notes, in which the long numbers that are hinted as `Decimal` have all their digits."""
+    return _strip(_along_hint(lambda one, hint: (hint is Decimal and _note(one).digits) or one, node, hint))
+
+
+def _along_hint(change: abc.Callable[[Any, Any], Any], node: Any, hint: Any) -> Any:
+    """Applies `change` to the mappings and single values in JSON, each with its own hint."""
+    visit = functools.partial(_along_hint, change)
     kind, arguments = hints.class_of(hint := hints.bare(hint)), get_args(hint)
     if hints.is_union(hint):
-        return functools.reduce(with_typed_keys, arguments, node)
+        return functools.reduce(visit, arguments, node)
     if hints.has_fields(kind):
         plan, declared = plan_of(kind), hints.fields(hint)
         if plan.root:
-            return with_typed_keys(node, declared["root"])
+            return visit(node, declared["root"])
         if isinstance(node, dict):
             by_key = {key: declared[name] for name, own in plan.keys.items() for key in (own, *plan.aliases(name))}
-            return {key: with_typed_keys(one, by_key.get(key, Any)) for key, one in node.items()}
+            return {key: visit(one, by_key.get(key, Any)) for key, one in node.items()}
         kind, arguments = tuple, (*map(type, plan.tag.values()), *declared.values())
     if isinstance(node, list) and arguments:
         positional = kind is tuple and arguments[-1] is not Ellipsis
         item_hints = itertools.chain(arguments if positional else (), itertools.repeat(arguments[0]))
-        return list(map(with_typed_keys, node, item_hints))
+        return list(map(visit, node, item_hints))
     if isinstance(node, dict) and len(arguments) == 2:
-        with suppress(msgspec.ValidationError, TypeError):
-            keys = [_typed_key(key, arguments[0]) if isinstance(key, str) else key for key in node]
-            if len(set(keys)) == len(keys):  # "1" and "1.0" must not become one entry
-                return {key: with_typed_keys(one, arguments[1]) for key, one in zip(keys, node.values(), strict=True)}
-    return node
+        node = {key: visit(one, arguments[1]) for key, one in node.items()}
+    return change(node, hint)
 
 
 def _typed_key(key: str, hint: Any) -> Any:
