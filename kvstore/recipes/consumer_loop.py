@@ -195,16 +195,17 @@ class _Slots:
         if timed_out:
             self._metrics.timeouts.inc()
             error = TimeoutError(f"the handler took longer than {self._timeout:g} s")
+        elif handling.cancelled():
+            error = None if message.handling.abandoned else RuntimeError("the handler cancelled its own task")
         else:
-            error = None if handling.cancelled() else handling.result()
-        abandoned = message.handling.abandoned or handling.cancelled()
+            error = handling.result()
         try:
-            return await self._settle(message, error, abandoned=abandoned), overran
+            return await self._settle(message, error), overran
         except ClaimLost:
             self._warn(message, "lost its claim")
             return "lost", overran
 
-    async def _settle(self, message: Message, error: BaseException | None, *, abandoned: bool) -> str:
+    async def _settle(self, message: Message, error: BaseException | None) -> str:
         by_handler, source = message.handling.settling, self._source
         try:
             if error is not None:
@@ -214,7 +215,7 @@ class _Slots:
                     return "retried"
                 log.error("queue %r: message %s is now a dead letter", source.name, message.id)
                 return "dead"
-            if abandoned:
+            if message.handling.abandoned:
                 await self._persist("release", partial(source.release, message))
                 return "released"
             await self._persist("acknowledge", partial(source.ack, message))

@@ -370,3 +370,16 @@ def test_threads_that_exceed_the_timeout_are_replaced_within_a_bound():
             finally:
                 release.set()
             eventually(lambda: len(begun) == 3)
+
+
+@simulated
+async def test_a_handler_that_cancels_its_own_task_fails(cluster, kv):
+    async def handle(message):
+        asyncio.get_running_loop().call_later(1, asyncio.current_task().cancel)
+        await asyncio.sleep(3600)
+
+    queue = await filled(kv, max_attempts=2)
+    async with queue.consume(handle):
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+    [letter] = await queue.dead_letters()
+    assert (letter.attempts, letter.error) == (2, "RuntimeError: the handler cancelled its own task")

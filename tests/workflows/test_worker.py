@@ -296,3 +296,29 @@ def test_a_patch_does_not_move_a_step_that_was_interrupted(ending):
         assert (audits, keys[0] == keys[1]) == ([ending == "failed", True], ending != "failed")
 
     simulate(main, seeds=1, faults=False)
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize("ending", ["waits", "raises", "returns"])
+def test_a_step_that_cancels_its_own_task_does_not_stop_its_run(transactional, ending):
+    @step(retries=1, transactional=transactional)
+    async def watched(*_):
+        attempts.append(current().attempt)
+        if current().attempt == 1:
+            asyncio.current_task().cancel()
+            if ending == "raises":
+                raise KeyError
+            if ending == "waits":
+                await asyncio.sleep(3600)
+
+    @workflow
+    async def flow():
+        await watched()
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [flow]):
+            await runs.result(await runs.start(flow))
+
+    attempts = []
+    simulated(main)()
+    assert attempts == [1, 2] or (attempts, ending) == ([1], "returns")

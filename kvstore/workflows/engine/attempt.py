@@ -97,6 +97,15 @@ class Attempt:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
         return await within(self._variables, self._traced(self._commit()))
 
+    def cancelled_itself(self, cause: asyncio.CancelledError) -> Entry:
+        """The outcome if the step's own code has cancelled the attempt's task, as a home-made timeout does."""
+        return self._failed(self._cancellation(cause))
+
+    def _cancellation(self, cause: asyncio.CancelledError) -> RuntimeError:
+        error = RuntimeError(f"step {self._step.name!r} cancelled its own task")
+        error.__cause__ = cause
+        return error
+
     def after_thread(self, callback: Callable[[], object], limit: float | None) -> None:
         """Call this once the attempt has ended. `callback` runs when no thread is inside the step, or after `limit`."""
         if self._thread.cancel() or self._thread.done():
@@ -167,7 +176,12 @@ class Attempt:
         if cancel is not None and journal.cancel is None:
             raise _CancelArrived
         limit = (self._step.timeout or TRANSACTION_SECONDS) + READ_SLACK_SECONDS
-        entry = journal.ordered(await self._invoke(limit, txn))
+        try:  # the step may cancel its task, which must not be the execution's
+            entry = journal.ordered(await spawn(self._invoke(limit, txn)))
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise self._cancellation(error) from error
         txn.put(keys.entry(entry.position), encode(entry))
         txn.put(keys.owner, journal.owner)
         return entry

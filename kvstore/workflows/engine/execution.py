@@ -402,6 +402,10 @@ class Execution:
             entry = await attempt.run()
         except Lost:
             return  # the next round checks the lease too
+        except asyncio.CancelledError as error:
+            if self._state is State.ENDED or call not in self._running:
+                raise
+            entry = attempt.cancelled_itself(error)
         except CodecError as error:
             self._replay.problem = self._replay.problem or error
             return
