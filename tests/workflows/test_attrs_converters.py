@@ -140,3 +140,10 @@ def test_json_may_leave_a_field_to_a_hook(define, field, hook):
     body = {"__annotations__": {"net": int, "gross": int}, "gross": field(init=False)}
     kind = define(type("Sum", (), body | {hook: lambda self: setattr(self, "gross", 2 * self.net)}))
     assert payload.PLAIN.reading(noted=True).receive(payload.encode({"net": 1}), kind, "it").value == kind(1)
+
+
+def test_a_converter_does_not_let_a_wrong_type_pass():
+    kind = attrs.make_class("Fee", {"cents": attrs.field(converter=lambda amount: amount * 100)})
+    kind.__annotations__ = {"cents": int}
+    with pytest.raises(PayloadError, match="field `cents`: Expected `int`, got `str`"):
+        payload.PLAIN.reading(noted=True).decode(payload.encode({"cents": "5"}), kind)

@@ -141,20 +141,29 @@ class Reader:
             self.validated = True
             return instances.validate(self._unvalidated(unwrap(node), plan.kind), hint)
         stored = _by_field(node, plan)[0]
-        sent = {name: _strip(stored[name]) for name in plan.converted if name in stored} if self._noted else None
-        others = {name: one for name, one in stored.items() if name not in (sent or ())}
-        found = self._fields(others, hint, plan, _NO_NOTE)[0]
-        for name, value in (sent or {}).items():
-            try:
-                found[name] = self.read(stored[name], hints.fields(hint)[name])
-            except (msgspec.ValidationError, TypeError, ValueError):  # its converter may make it fit
-                found[name] = value
         if hints.is_record(plan.kind):
             self.validated |= hints.is_active(plan.kind)
-            return plan.construct(found, sent)
+            return self._construct(stored, hint, plan)
+        found = self._fields(stored, hint, plan, _NO_NOTE)[0]
         if missing := sorted(getattr(plan.kind, "__required_keys__", set()) - found.keys()):
             raise ValueError(f"Object missing required field `{missing[0]}`")
         return plan.kind(**found)
+
+    def _construct(self, stored: dict[str, Any], hint: Any, plan: Plan) -> Any:
+        """A value that its hint refuses goes to the field's attrs converter, which must make something else of it."""
+        sent = {name: _strip(stored[name]) for name in plan.converted if name in stored and self._noted}
+        found = self._fields({name: one for name, one in stored.items() if name not in sent}, hint, plan, _NO_NOTE)[0]
+        declared, refusals = hints.fields(hint), {}
+        for name, value in sent.items():
+            try:
+                found[name] = self.read(stored[name], declared[name])
+            except (msgspec.ValidationError, TypeError, ValueError) as error:
+                found[name], refusals[name] = value, error
+        record = plan.construct(found, sent if self._noted else None)
+        for name, refusal in refusals.items():
+            if type(made := getattr(record, name)) is type(sent[name]) and not hints.fits(made, declared[name]):
+                raise ValueError(f"field `{name}`: {refusal}")
+        return record
 
     def _own_class(self, note: Note, hint: Any) -> Any:
         """An instance of a subclass keeps its class, if this process has that. Type arguments come from the hint."""
