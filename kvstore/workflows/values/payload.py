@@ -35,11 +35,12 @@ from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import plan_of
 from kvstore.workflows.values.reader import Noted, Reader, Renamed, check_layout, unwrap, with_digits, with_typed_keys
+from kvstore.workflows.values.unhinted import sampler_for
 from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
-    "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, a msgspec.Struct or a pydantic "
-    "model, or pass a converter"
+    "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, an attrs class, a "
+    "msgspec.Struct or a pydantic model, or pass a converter"
 )
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
 _TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a false match only costs time
@@ -323,6 +324,7 @@ class Signature:
         self._name = name
         self._input = f"the input of {name}"
         self._output = f"the result of {name}"
+        self._inputs, self._outputs = sampler_for(self._input), sampler_for(self._output)
 
     def check_definition(self, *, parameters: bool) -> None:
         """Refuse the hints that neither a converter nor a later definition can make usable."""
@@ -357,6 +359,8 @@ class Signature:
     ) -> bytes:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
         data = self._write_arguments(arguments, keywords or {}, payloads)
+        bound = self._bind(arguments, keywords or {}).arguments
+        self._inputs.examine(tuple(map(bound.get, self._parameters)), self._all_parameters)
         converts = _converts(self._all_parameters)
         call, validated = self._read_arguments(data, payloads.reading(noted=converts))
         if converts and validated:  # see `_converted`
@@ -419,6 +423,7 @@ class Signature:
             hint = Any
         try:
             data = payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint)
+            self._outputs.examine(value, hint)
             return payloads.seal(self._converted(data, hint, payloads) if _converts(hint) else data)
         except PayloadError as error:
             if payloads.codec is None and payloads.rules:  # the message is all that remains of the value
