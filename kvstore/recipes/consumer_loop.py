@@ -26,7 +26,7 @@ from kvstore.client import Client
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
-from kvstore.recipes.django_connections import recycled_connections, repair_async_connections
+from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn, stop
@@ -272,7 +272,7 @@ class _Slots:
 async def _in_thread(threads: Executor, handler: Handler, message: Message) -> object:
     def call() -> object:
         try:
-            with recycled_connections():
+            with RecycledConnections():
                 return handler(message)
         except (StopIteration, KeyboardInterrupt, GeneratorExit) as error:  # these cannot pass through a task
             raise RuntimeError(f"the handler raised {type(error).__name__}") from error

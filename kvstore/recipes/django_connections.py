@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
@@ -19,13 +17,16 @@ log = logging.getLogger("kvstore.recipes")
 _repairing: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
-@contextmanager
-def recycled_connections() -> Iterator[None]:
-    """It does nothing unless the application has imported and configured Django."""
-    _close_old()
-    try:
-        yield
-    finally:
+class RecycledConnections:
+    """It does nothing unless the application has imported and configured Django.
+
+    `@contextmanager` would assign to a passing exception, and so replace one that is a frozen dataclass.
+    """
+
+    def __enter__(self) -> None:
+        _close_old()
+
+    def __exit__(self, *_: object) -> None:
         _close_old()
 
 

@@ -38,6 +38,7 @@ class RunContext:
     idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
     step: str = field(default="", kw_only=True)  # in a step: its name
+    threaded: bool = field(default=False, kw_only=True)  # in a step: whether a worker runs it on a thread
     _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
     payloads: Payloads = field(default=PLAIN, kw_only=True, repr=False, compare=False)
     publisher: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 
 import click
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from kvstore.cli.server.worker_modules import load_hooks
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.workflows import RunFailed, Worker, step, wait_signal, workflow
+from kvstore.workflows import PayloadError, RunFailed, Worker, current, step, wait_signal, workflow
 from tests.workflows.simulated import job, simulated
 
 TENANT = contextvars.ContextVar("tenant", default=None)
@@ -323,3 +324,48 @@ def test_an_attempt_that_was_given_up_neither_begins_nor_commits(cluster, blocks
             release.set()
         eventually(lambda: {"commit", "rollback"} & {*events})
     assert events == expected
+
+
+@simulated
+async def test_a_hook_does_not_commit_a_step_whose_result_cannot_be_stored(cluster, kv, runs):
+    @contextmanager
+    def committing(context):
+        seen.append(context.threaded)
+        yield
+        seen.append("committed")
+
+    async def on_the_loop():
+        return object()
+
+    @workflow
+    async def unstorable():
+        for function in (on_the_loop, lambda: object(), lambda: on_the_loop()):
+            with pytest.raises(PayloadError):
+                await step(function, name="unstorable")()
+
+    seen = []
+    async with Worker(kv, [unstorable], around_step=committing):
+        await runs.result(await runs.start(unstorable))
+    assert seen == [False, True, True, "committed", True]  # the last function only returns the work
+
+
+@simulated
+async def test_a_frozen_exception_passes_through_hooks(cluster, kv, runs):
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        code: int
+
+    @step(no_retry=Declined)
+    def charge():
+        raise Declined(current().attempt)
+
+    @workflow
+    async def pay():
+        try:
+            await charge()
+        except Declined as error:
+            return error.code
+
+    for hook in (None, plain_hook, async_hook):
+        async with Worker(kv, [pay], around_step=hook):
+            assert await runs.result(await runs.start(pay)) == 1

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
-from kvstore.recipes.django_connections import recycled_connections, repair_async_connections
+from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.tasks import spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
@@ -79,6 +79,7 @@ class Attempt:
             key,
             number,
             step=call.name,
+            threaded=self._step.threaded,
             progress=Progress() if self._step.transactional else self._progress,
             _kv=lambda: step_clients.for_step(journal.kv),
             payloads=journal.payloads,
@@ -209,9 +210,9 @@ class Attempt:
             if not self._thread.set_running_or_notify_cancel():
                 return None
             try:
-                with recycled_connections(), on_thread:
+                with RecycledConnections(), on_thread:
                     result = call()
-                    self._require_wanted()
+                    self._require_wanted(None if on_thread is _NOTHING else result)
                     return result
             finally:
                 self._thread.set_result(None)
@@ -231,7 +232,7 @@ class Attempt:
                             result = call() if thread is None else await thread
                             if inspect.isawaitable(result):
                                 result = await (result if on_thread is _NOTHING else self._in_hook(result))
-                    self._require_wanted()
+                    self._require_wanted(None if on_loop is _NOTHING else result)
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error
@@ -257,14 +258,16 @@ class Attempt:
         assert self._supervisor.around_step is not None
         async with hooks.Entered(self._supervisor.around_step(self._context)):
             result = await work
-            self._require_wanted()
+            self._require_wanted(result)
             return result
 
-    def _require_wanted(self) -> None:
+    def _require_wanted(self, result: object = None) -> None:
         """Invariant: a hook, which may commit the step's work, sees an exception if the outcome will be discarded."""
         self._journal.check_lease()
         if self._awaited is None or self._progress.saw_cancellation:
             raise _Withdrawn
+        if result is not None and not inspect.isawaitable(result):  # the hook may yet change it, so this is a trial
+            self._step.signature.encode_result(result, self._journal.payloads)
 
     def _hook(self) -> tuple[AbstractAsyncContextManager[object], AbstractContextManager[object]]:
         """What to enter on the event loop, and what on the step's thread."""
