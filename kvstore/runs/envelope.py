@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime, timedelta, timezone
+from datetime import datetime, time, timedelta, timezone
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -29,7 +29,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     classes: tuple[str, ...] = ()  # the names of the value's class and of its bases
     unset: tuple[str, ...] = ()  # fields and private attributes that were not given a value
     offset: float | None = None  # of a datetime, in seconds
-    zone: str = ""
+    zone: str = ""  # of a datetime or, since 0.5.0, of a time
     # Since 0.5.0:
     setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
     digits: str = ""  # of a JSON number that the stored float only approximates
@@ -133,6 +133,9 @@ def decode(
             value = type(value)(map(visit, value))
         elif note and offsets and note.offset is not None and isinstance(value, datetime):
             value = _in_zone(value, timedelta(seconds=note.offset), note.zone if zones else "")
+        elif note and zones and note.zone and note.offset is None and isinstance(value, str):
+            with suppress(KeyError, ValueError, OSError):
+                value = time.fromisoformat(value).replace(tzinfo=ZoneInfo(note.zone))
         return wrap(value, note) if wrap and note and note.classes else value
 
     return visit(msgpack.decode(body))

@@ -9,13 +9,14 @@ import itertools
 import re
 import threading
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
 from random import Random
 from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -835,3 +836,54 @@ def test_a_renamed_class_is_found_within_models():
     root = type("Older", (pydantic.RootModel[after(int, to_cents)],), {})
     renamed = type("Newer", (pydantic.RootModel[Annotated[int, "new", pydantic.AfterValidator(to_cents)]],), {})
     assert payload.decode(stored_by_a_former_class(root(5)), renamed).root == 500
+
+
+@dataclass
+class Paid:
+    id: int
+
+
+@dataclass
+class Refunded:
+    id: int
+
+
+class Paper(enum.Enum):
+    A4 = (210, 297)
+    ISSUED = date(1922, 8, 18)
+    RATIO = 1.41
+
+
+ITEMS = [Paid(1), Refunded(1), "007", Decimal("1.5"), Size.SMALL, 2**60 + 1, 0.5, (1,), [1], UUID(int=1), Line(cents=1)]
+
+
+@pytest.mark.parametrize("container", [list, tuple, dict, "field"])
+def test_a_union_of_containers_keeps_its_member(container):
+    for item, other in itertools.permutations(ITEMS, 2):
+        forms = {
+            list: lambda kind: list[kind],
+            tuple: lambda kind: tuple[kind, ...],
+            dict: lambda kind: dict[str, kind],
+        }
+        form = forms.get(container, forms[list])
+        hint = form(type(other)) | form(type(item))
+        value = {"a": item} if container is dict else (item,) if container is tuple else [item]
+        if container == "field":
+            hint = pydantic.create_model("Holder", items=(hint, ...))
+            value = hint.model_construct(items=value)
+        for arrived in routes(value, hint):
+            assert state(arrived) == state(value), hint
+
+
+def test_json_may_name_the_items_of_such_a_member():
+    assert from_json([{"$type": "Refunded", "id": 1}], list[Paid] | list[Refunded]) == [Refunded(1)]
+
+
+@pytest.mark.parametrize("value", [*Paper, time(9, tzinfo=ZoneInfo("Europe/Berlin")), time(9, tzinfo=UTC), time(9)])
+def test_unusual_enums_and_times_arrive_as_they_were(value):
+    holders = (
+        dataclasses.make_dataclass("Holder", [("it", type(value))]),
+        pydantic.create_model("Holder", it=type(value)),
+    )
+    for sent in (value, *(kind(it=value) for kind in holders)):
+        assert {repr(one) for one in routes(sent, type(sent))} == {repr(sent)}

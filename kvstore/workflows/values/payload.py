@@ -265,7 +265,7 @@ def _needs_classes(value: object, hint: Any) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or shape.active or shape.has_subclasses
+    return not shape.native or shape.active or shape.has_subclasses or "time" in shape.named
 
 
 def _converts(hint: Any) -> bool:

@@ -9,6 +9,7 @@ Invariant: a stored class name only chooses among the classes that the hint list
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import inspect
 import itertools
@@ -85,6 +86,8 @@ class Reader:
             return self._choose(node, get_args(hint))
         if hints.has_fields(kind):
             return self._record(node, hint)
+        if isinstance(kind, enum.EnumType):
+            return _member(kind, _strip(node))
         in_model = any(plan.model for plan in self._enclosing)  # pydantic reads the classes that nothing else knows
         if shape.problem and not in_model:
             raise TypeError(shape.problem)
@@ -311,6 +314,7 @@ class Reader:
         """Choose the member that fits best. Between equally good classes, a guess could mean the opposite."""
         value, errors = unwrap(node), []
         fits: dict[tuple[int, int], list[tuple[Any, Any]]] = {}
+        others: list[tuple[int, Any]] = []
         for member in members:
             try:
                 result = self.read(node, member)
@@ -319,15 +323,45 @@ class Reader:
                     raise
                 errors.append(str(error) if len(members) == 1 else f"as {_listed([member])}: {error}")
                 continue
-            if not (isinstance(value, dict) and hints.has_fields(kind := hints.class_of(member))):
+            if isinstance(value, dict) and hints.has_fields(kind := hints.class_of(member)):
+                keys = set(plan_of(kind).keys.values())
+                fits.setdefault((len(value.keys() - keys), len(keys - value.keys())), []).append((member, result))
+            elif len(members) > 1 and isinstance(value, dict | list) and (changes := _changes(node, result)):
+                others.append((changes, result))
+            else:
                 return result
-            keys = set(plan_of(kind).keys.values())
-            fits.setdefault((len(value.keys() - keys), len(keys - value.keys())), []).append((member, result))
+        if others:
+            return min(others, key=lambda one: one[0])[1]
         if not fits:
             raise ValueError("; ".join(errors))
         if len(best := fits[min(fits)]) > 1:
             raise ValueError(f"it fits each of {_listed([one for one, _ in best])}: name one in the key `{TYPE_KEY}`")
         return best[0][1]
+
+
+def _changes(node: Any, result: Any) -> int:
+    """How many parts of a container have another class than was sent, or have been dropped."""
+    value, kind = unwrap(node), type(result)
+    changed = kind.__name__ != (*_note(node).classes, type(value).__name__)[0]
+    if hints.has_fields(kind):
+        if isinstance(node, Noted) or not isinstance(value, dict):
+            return changed
+        dropped = value.keys() - {TYPE_KEY, *plan_of(kind).keys.values()}
+        return len(dropped) + int(value.get(TYPE_KEY, kind.__name__) != kind.__name__)
+    if isinstance(value, dict) and isinstance(result, dict):
+        return changed + sum(map(_changes, [*value, *value.values()], [*result, *result.values()]))
+    if isinstance(value, list | tuple) and isinstance(result, abc.Collection):
+        return changed + sum(map(_changes, value, result))
+    return changed
+
+
+def _member(kind: Any, stored: Any) -> Any:
+    """msgspec reads only the enums whose values are all strings or all integers."""
+    for member in kind:
+        with suppress(TypeError):
+            if msgspec.msgpack.decode(msgspec.msgpack.encode(member)) == stored:
+                return member
+    return kind(stored)
 
 
 def with_typed_keys(node: Any, hint: Any) -> Any:

@@ -100,6 +100,8 @@ class Writer:
             zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
             classes = self._notes.get(place, Note()).classes
             self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
+        if kind is time and self._zones and self._classes and isinstance(value.tzinfo, ZoneInfo):  # it has no offset
+            self._notes[place] = replace(self._notes[place], zone=value.tzinfo.key or "")
         if kind in _LEAVES or isinstance(value, UUID):
             return value
         if self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind):
