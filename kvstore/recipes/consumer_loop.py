@@ -164,18 +164,19 @@ class _Slots:
         """The outcome, and the handler if its thread has exceeded the timeout."""
         if message.deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
             await self._persist("extend", partial(self._source.extend, message))
-        began, overran = self._loop.time(), None
+        began, overran, state = self._loop.time(), None, message.handling
+        state.threaded = self._threads is not None
         handling, extending = spawn(self._call(message)), spawn(self._keep_hidden(message))
         try:
             await first(handling, extending, self._expired, timeout=self._timeout)
-            if extending.done() and (self._threads or message.handling.settling):  # one that settled it may finish
+            if extending.done() and (state.threaded or state.settling):  # one that settled it may finish
                 left = None if self._timeout is None else began + self._timeout - self._loop.time()
                 await first(handling, self._expired, timeout=left)
-            gone = extending.done() and not (self._threads or message.handling.settling)
+            gone = extending.done() and not (state.threaded or state.settling)
             timed_out = not (handling.done() or self._expired.done() or gone)
             if not handling.done():
-                message.handling.overdue = message.handling.abandoned = True
-                if not self._threads:
+                state.overdue = state.abandoned = True
+                if not state.threaded:
                     handling.cancel()
                     await first(handling, timeout=CLEANUP_SECONDS)
                     if not handling.done():
@@ -196,7 +197,7 @@ class _Slots:
             self._metrics.timeouts.inc()
             error = TimeoutError(f"the handler took longer than {self._timeout:g} s")
         elif handling.cancelled():
-            error = None if message.handling.abandoned else RuntimeError("the handler cancelled its own task")
+            error = None if state.abandoned else RuntimeError("the handler cancelled its own task")
         else:
             error = handling.result()
         try:
@@ -232,7 +233,10 @@ class _Slots:
             result = (
                 await _in_thread(self._threads, self._handler, message) if self._threads else self._handler(message)
             )
-            if inspect.isawaitable(result):
+            if inspect.iscoroutine(result) and message.handling.abandoned:  # nothing would cancel it any more
+                result.close()
+            elif inspect.isawaitable(result):  # also from a lambda or a plain decorator
+                message.handling.threaded = False
                 await result
         except (KeyboardInterrupt, GeneratorExit):
             raise
@@ -241,7 +245,7 @@ class _Slots:
                 raise
             return error
         finally:
-            if not self._threads:
+            if not message.handling.threaded:
                 repair_async_connections()
         return None
 

@@ -47,6 +47,7 @@ class Handling:
     settling: bool = False  # ack or nack was called
     overdue: bool = False  # the claim is gone, or was not extended in time
     abandoned: bool = False  # the handler has seen that, and may have given up
+    threaded: bool = False  # the handler is on a thread, where it cannot be cancelled
 
 
 @dataclass(eq=False)

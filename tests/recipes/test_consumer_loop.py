@@ -383,3 +383,20 @@ async def test_a_handler_that_cancels_its_own_task_fails(cluster, kv):
         await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
     [letter] = await queue.dead_letters()
     assert (letter.attempts, letter.error) == (2, "RuntimeError: the handler cancelled its own task")
+
+
+@simulated
+async def test_an_async_handler_behind_a_plain_function_is_cancelled_too(cluster, kv):
+    async def handle(message):
+        await asyncio.sleep(4)
+        effects.append(message.attempt)
+
+    def decorated(message):
+        time.sleep(2 if message.attempt == 2 else 0)  # the timeout comes first
+        return handle(message)
+
+    effects, queue = [], await filled(kv, max_attempts=2)
+    async with queue.consume(decorated, timeout=1):
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+        await asyncio.sleep(10)
+    assert effects == []
