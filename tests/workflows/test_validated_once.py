@@ -887,3 +887,11 @@ def test_unusual_enums_and_times_arrive_as_they_were(value):
     )
     for sent in (value, *(kind(it=value) for kind in holders)):
         assert {repr(one) for one in routes(sent, type(sent))} == {repr(sent)}
+
+
+def test_a_union_of_one_generic_class_keeps_its_type_arguments():
+    content = TypeVar("content")
+    box = dataclasses.make_dataclass("Box", [("content", content)], bases=(Generic[content],))
+    for item, other in itertools.permutations(ITEMS, 2):
+        for arrived in routes(box(item), box[type(other)] | box[type(item)]):
+            assert state(arrived) == state(box(item))

@@ -335,19 +335,24 @@ class Reader:
         if not fits:
             raise ValueError("; ".join(errors))
         if len(best := fits[min(fits)]) > 1:
+            if isinstance(node, Noted) and len({hints.class_of(one) for one, _ in best}) == 1:  # a generic class
+                return min((result for _, result in best), key=functools.partial(_changes, node))
             raise ValueError(f"it fits each of {_listed([one for one, _ in best])}: name one in the key `{TYPE_KEY}`")
         return best[0][1]
 
 
 def _changes(node: Any, result: Any) -> int:
-    """How many parts of a container have another class than was sent, or have been dropped."""
+    """How many parts of a value have another class than was sent, or have been dropped."""
     value, kind = unwrap(node), type(result)
     changed = kind.__name__ != (*_note(node).classes, type(value).__name__)[0]
     if hints.has_fields(kind):
-        if isinstance(node, Noted) or not isinstance(value, dict):
+        if not isinstance(value, dict):
             return changed
-        dropped = value.keys() - {TYPE_KEY, *plan_of(kind).keys.values()}
-        return len(dropped) + int(value.get(TYPE_KEY, kind.__name__) != kind.__name__)
+        keys = plan_of(kind).keys
+        if isinstance(node, Noted):
+            fields = [(value[key], getattr(result, name, None)) for name, key in keys.items() if key in value]
+            return changed + sum(itertools.starmap(_changes, fields))
+        return len(value.keys() - {TYPE_KEY, *keys.values()}) + int(value.get(TYPE_KEY, kind.__name__) != kind.__name__)
     if isinstance(value, dict) and isinstance(result, dict):
         return changed + sum(map(_changes, [*value, *value.values()], [*result, *result.values()]))
     if isinstance(value, list | tuple) and isinstance(result, abc.Collection):
