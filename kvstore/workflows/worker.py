@@ -137,6 +137,7 @@ class Worker(Resource[C]):
                 around_step=self._around_step,
             )
             cleanup.callback(supervisor.close)
+            cleanup.push_async_callback(supervisor.cleaned_up)
             supervisor.start()
             await self._join(kv, supervisor, retrier)
         except BaseException:

@@ -5,6 +5,7 @@ import contextvars
 import subprocess
 import sys
 import threading
+import time
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 
@@ -369,3 +370,59 @@ async def test_a_frozen_exception_passes_through_hooks(cluster, kv, runs):
     for hook in (None, plain_hook, async_hook):
         async with Worker(kv, [pay], around_step=hook):
             assert await runs.result(await runs.start(pay)) == 1
+
+
+@simulated
+async def test_a_step_does_not_time_out_while_its_hook_commits(cluster, kv, runs):
+    @contextmanager
+    def committing():
+        yield
+        commits.append(current().attempt)
+        time.sleep(3)
+
+    @step(timeout=1)
+    def insert():
+        time.sleep(2 if current().attempt == 1 else 0)
+        return current().attempt
+
+    @workflow
+    async def flow():
+        return await insert()
+
+    commits = []
+    async with Worker(kv, [flow], around_step=committing):
+        assert await runs.result(await runs.start(flow)) == 2
+        await asyncio.sleep(10)
+    assert commits == [2]
+
+
+@simulated
+async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster, kv, runs):
+    @asynccontextmanager
+    async def rolling_back():
+        try:
+            yield
+        finally:
+            await asyncio.sleep(2)
+            events.append("rolled back")
+
+    @contextmanager
+    def lifespan():
+        yield
+        events.append("closed")
+
+    @step(timeout=1)
+    async def hang():
+        await asyncio.sleep(3600)
+
+    @workflow
+    async def impatient():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(hang(), 2)
+
+    events = []
+    async with Worker(kv, [impatient, job], around_step=rolling_back, lifespan=lifespan, shutdown_timeout=0):
+        await runs.start(job, 3600)
+        await runs.result(await runs.start(impatient))
+        await asyncio.sleep(5)
+    assert events == ["rolled back", "rolled back", "closed"]

@@ -29,7 +29,7 @@ from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
 from kvstore.workflows.supervision.interrupts import is_ctrl_c
-from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
 from kvstore.workflows.values import failures
 
 E = TypeVar("E", Entry, Entry | None)
@@ -37,6 +37,7 @@ E = TypeVar("E", Entry, Entry | None)
 BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
 READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
+HOOK_SECONDS = 60.0  # beyond the step's timeout, for a plain hook that has begun to commit
 _NOTHING = nullcontext()
 
 
@@ -88,6 +89,7 @@ class Attempt:
         self._variables = call.variables
         self._span: Any = None
         self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
+        self._leaving_hook = False  # on the event loop
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
     async def run(self) -> Entry | None:
@@ -97,6 +99,15 @@ class Attempt:
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
         return await within(self._variables, self._traced(self._commit()))
+
+    def give_up(self, task: asyncio.Task[None]) -> None:
+        """Cancel the attempt's task. A hook that is committing or rolling back gets time to finish."""
+        self._supervisor.await_cleanup(task)
+        if self._leaving_hook:
+            timer = task.get_loop().call_later(CLEANUP_SECONDS, task.cancel)
+            task.add_done_callback(lambda _: timer.cancel())
+        else:
+            task.cancel()
 
     def cancelled_itself(self, cause: asyncio.CancelledError) -> Entry:
         """The outcome if the step's own code has cancelled the attempt's task, as a home-made timeout does."""
@@ -200,6 +211,7 @@ class Attempt:
     async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
         step, args, kwargs = self._invocation.copy(self._journal.rules)
         on_thread: AbstractContextManager[object] = _NOTHING
+        committing = concurrent.futures.Future[None]()  # either the thread's hook starts it, or the loop cancels it
 
         def call() -> Any:
             self._require_wanted()  # another worker may have completed this step, or a hook may have blocked
@@ -213,9 +225,22 @@ class Attempt:
                 with RecycledConnections(), on_thread:
                     result = call()
                     self._require_wanted(None if on_thread is _NOTHING else result)
+                    if not (inspect.isawaitable(result) or committing.set_running_or_notify_cancel()):
+                        raise _Withdrawn
                     return result
             finally:
                 self._thread.set_result(None)
+
+        async def after_hook(thread: asyncio.Future[Any], timeout: asyncio.Timeout) -> Any:
+            """Invariant: a step whose hook has begun to commit does not time out, which would repeat its work."""
+            try:
+                return await asyncio.shield(thread)
+            except asyncio.CancelledError:
+                if committing.cancel() or not timeout.expired():
+                    raise
+                return await asyncio.wait_for(thread, HOOK_SECONDS)
+            finally:
+                thread.cancel()
 
         start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
         previous, progress, timeout = CURRENT.get(), self._progress, None
@@ -224,15 +249,21 @@ class Attempt:
             on_loop, on_thread = self._hook()
             with self._supervisor.watch(self._journal, step.name):
                 async with on_loop:
-                    # The wait for a thread does not count towards the timeouts.
-                    thread = await start(step.name, call_on_thread, punctual=punctual) if step.threaded else None
-                    async with asyncio.timeout(limit) as timeout:
-                        progress.begin(timeout, step.heartbeat_timeout)
-                        with Unforked():
-                            result = call() if thread is None else await thread
-                            if inspect.isawaitable(result):
-                                result = await (result if on_thread is _NOTHING else self._in_hook(result))
-                    self._require_wanted(None if on_loop is _NOTHING else result)
+                    try:
+                        # The wait for a thread does not count towards the timeouts.
+                        thread = await start(step.name, call_on_thread, punctual=punctual) if step.threaded else None
+                        async with asyncio.timeout(limit) as timeout:
+                            progress.begin(timeout, step.heartbeat_timeout)
+                            with Unforked():
+                                if thread is None:
+                                    result = call()
+                                else:
+                                    result = await (thread if on_thread is _NOTHING else after_hook(thread, timeout))
+                                if inspect.isawaitable(result):
+                                    result = await (result if on_thread is _NOTHING else self._in_hook(result))
+                        self._require_wanted(None if on_loop is _NOTHING else result)
+                    finally:
+                        self._leaving_hook = on_loop is not _NOTHING
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error

@@ -162,7 +162,7 @@ class Execution:
         finally:
             self._state = State.ENDED
             for running in self._running.values():
-                running.task.cancel()
+                running.attempt.give_up(running.task)
             if not self._loop.is_closed():
                 self._loop.call_soon(self._discard)
 
@@ -256,7 +256,7 @@ class Execution:
             self._waits.discard(call)
             self._interrupted.discard(call)
             if (running := self._running.pop(call, None)) is not None:
-                running.task.cancel()
+                running.attempt.give_up(running.task)
                 if self._stops.must_outlast(call, self._ready):
                     self._await_end(running)
             if (entry := journal.entries.get(call.position)) is not None and entry.status == "waiting":

@@ -19,10 +19,12 @@ from kvstore.workflows.supervision.keeper import Keeper
 from kvstore.workflows.supervision.step_tasks import StepTasks
 from kvstore.workflows.supervision.step_threads import StepThreads
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
+from kvstore.workflows.worker_tasks import log
 
 T = TypeVar("T")
 
 THREADS_MIN = 32  # one run may have many parallel steps
+CLEANUP_SECONDS = 5.0  # for the hooks and `finally` blocks of a cancelled attempt
 
 
 class Supervisor:
@@ -43,6 +45,7 @@ class Supervisor:
         self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
         self.watchdog = Watchdog(lease_ttl, metrics)
         self._tasks: StepTasks | None = None
+        self._given_up: dict[asyncio.Task[None], None] = {}
 
     @property
     def exhausted(self) -> bool:
@@ -70,6 +73,16 @@ class Supervisor:
             yield
         finally:
             keeper.close()
+
+    def await_cleanup(self, attempt: asyncio.Task[None]) -> None:
+        if attempt not in self._given_up:
+            self._given_up[attempt] = None
+            attempt.add_done_callback(self._given_up.pop)
+
+    async def cleaned_up(self) -> None:
+        """Cancelled attempts may still need what the worker's lifespan has opened."""
+        if self._given_up and (late := (await asyncio.wait(self._given_up, timeout=CLEANUP_SECONDS))[1]):
+            log.warning("%d cancelled steps have not ended within %g s", len(late), CLEANUP_SECONDS)
 
     def close(self) -> None:
         forks.workers.discard(self)
