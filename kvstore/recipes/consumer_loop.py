@@ -29,7 +29,7 @@ from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
-from kvstore.recipes.tasks import first, spawn, stop
+from kvstore.recipes.tasks import first, has_left_a_thread, spawn, stop
 
 CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
@@ -237,10 +237,14 @@ class _Slots:
                 result.close()
             elif inspect.isawaitable(result):  # also from a lambda or a plain decorator
                 message.handling.threaded = False
-                await result
+                result = await result
+                while inspect.iscoroutine(result):  # a missing `await` must not acknowledge work that never ran
+                    result = await result
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
+            if has_left_a_thread(error):
+                self._warn(message, "was interrupted, but its call of asyncio.to_thread runs on: use a plain handler")
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
             return error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
@@ -11,6 +12,7 @@ from kvstore.client import Lease
 T = TypeVar("T")
 
 _running: set[asyncio.Task[Any]] = set()  # a loop holds its tasks only weakly
+_TO_THREAD = asyncio.to_thread.__code__
 
 
 def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -47,3 +49,10 @@ async def while_leased(lease: Lease, work: Coroutine[Any, Any, T]) -> T | None:
         return task.result() if task.done() else None
     finally:
         await stop(task, lost)
+
+
+def has_left_a_thread(error: BaseException | None) -> bool:
+    """Whether this is a cancellation or timeout that has ended a wait in `asyncio.to_thread`, but not its call."""
+    cause = error.__cause__ if isinstance(error, TimeoutError) else error
+    frames = traceback.walk_tb(cause.__traceback__) if isinstance(cause, asyncio.CancelledError) else ()
+    return any(frame.f_code is _TO_THREAD for frame, _ in frames)

@@ -400,3 +400,29 @@ async def test_an_async_handler_behind_a_plain_function_is_cancelled_too(cluster
         await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
         await asyncio.sleep(10)
     assert effects == []
+
+
+@simulated
+async def test_a_coroutine_that_an_async_handler_returns_is_awaited(cluster, kv):
+    async def send(message):
+        sent.append(message.value)
+
+    async def handle(message):
+        return send(message)
+
+    sent, queue = [], await filled(kv)
+    async with queue.consume(handle):
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 0))
+    assert sent == [b"0"]
+
+
+@simulated
+async def test_a_thread_that_an_async_handler_leaves_behind_is_reported(cluster, kv):
+    async def handle(message):
+        await asyncio.to_thread(time.sleep, 3)
+
+    queue = await filled(kv, max_attempts=1)
+    with TestCase().assertLogs("kvstore.recipes.queue", "WARNING") as logged:
+        async with queue.consume(handle, timeout=1):
+            await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+    assert "asyncio.to_thread runs on" in logged.output[0]
