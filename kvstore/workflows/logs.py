@@ -89,6 +89,20 @@ def signals_unread(run: Run, what: str, signals: Sequence[Message]) -> None:
         log.warning(text, run.id, what, len(signals), names, extra=fields(run.id, run.name))
 
 
+def signals_unseen(run: Run, names: Sequence[str]) -> None:
+    if names:
+        text = (
+            "run %r has lost %d of its signals to tasks that it never awaited: %r. "
+            "Cancel the tasks that lose an `asyncio.wait` at once, or wait for them again"
+        )
+        log.warning(text, run.id, len(names), sorted(set(names))[:10], extra=fields(run.id, run.name))
+
+
+def thread_left(run: Run, entry: Entry) -> None:
+    text = "step %r was interrupted, but its call of asyncio.to_thread runs on, outside all limits: use a plain step"
+    log.warning(text, entry.name, extra=fields(run.id, run.name, entry.name, entry.attempts))
+
+
 def calls_swapped(run: Run, problem: str) -> None:
     log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
 

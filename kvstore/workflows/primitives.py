@@ -14,6 +14,7 @@ from kvstore.runs.limits import PUBLISHED_BYTES_MAX
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.engine.replay import ContinueAsNew, running
+from kvstore.workflows.engine.scheduler import SignalTask
 from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.values import hints, payload
@@ -55,6 +56,8 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
     entry = await replay.call("signal", name, limit, type)
     if entry.error is not None:
         raise replay.raised(TimeoutError(entry.error.message), entry)
+    if isinstance(task := asyncio.current_task(), SignalTask):
+        task.unseen = name
     try:
         return None if entry.value is None else replay.receive(entry, read)
     except PayloadError as error:

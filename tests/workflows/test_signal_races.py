@@ -274,3 +274,31 @@ async def test_a_timeout_beside_a_running_step_does_not_restart_it(driver):
 
     begun = []
     assert (await driver.complete(flow), begun) == (["during"], [1])
+
+
+@pytest.mark.parametrize("losers", ["leaked", "cancelled late", "cancelled", "kept", "awaited"])
+@driven
+async def test_a_signal_that_goes_to_a_forgotten_task_is_reported(driver, caplog, losers):
+    @workflow
+    async def either():
+        tasks = {asyncio.create_task(wait_signal(name)) for name in "ab"}
+        _, [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if losers == "cancelled":
+            loser.cancel()
+        await sleep(1)
+        if losers == "cancelled late":
+            loser.cancel()
+        elif losers == "kept":
+            await asyncio.wait([loser])
+        elif losers == "awaited":
+            await loser
+        await asyncio.gather(wait_signal("c"), asyncio.wait_for(wait_signal("d"), 1))
+
+    run_id = await driver.start(either)
+    for name in "abcd":
+        await driver.signal(run_id, name)
+    assert (await driver.execute(run_id, either)).status == "completed"
+    lost = "has lost 1 of its signals to tasks that it never awaited: ['b']"
+    assert [lost in one for one in caplog.messages if "has lost" in one] == [True] * (
+        losers in ("leaked", "cancelled late")
+    )

@@ -2,6 +2,8 @@
 
 import asyncio
 import math
+import time
+from contextlib import suppress
 
 import pytest
 
@@ -322,3 +324,22 @@ def test_a_step_that_cancels_its_own_task_does_not_stop_its_run(transactional, e
     attempts = []
     simulated(main)()
     assert attempts == [1, 2] or (attempts, ending) == ([1], "returns")
+
+
+@pytest.mark.parametrize(("timeout", "patience", "warnings"), [(1, 9, 1), (9, 1, 1), (9, 9, 0)])
+def test_a_thread_that_an_async_step_leaves_behind_is_reported(timeout, patience, warnings, caplog):
+    @step(timeout=timeout, retries=0)
+    async def blocking():
+        await asyncio.to_thread(time.sleep, 3)
+
+    @workflow
+    async def flow():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(blocking(), patience)
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [flow]):
+            await runs.result(await runs.start(flow))
+
+    simulated(main)()
+    assert caplog.text.count("asyncio.to_thread runs on") == warnings

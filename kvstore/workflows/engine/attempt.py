@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import inspect
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, TypeVar
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
-from kvstore.recipes.tasks import spawn
+from kvstore.recipes.tasks import has_left_a_thread, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
@@ -264,6 +265,8 @@ class Attempt:
                         self._require_wanted(None if on_loop is _NOTHING else result)
                     finally:
                         self._leaving_hook = on_loop is not _NOTHING
+                        if has_left_a_thread(sys.exception()):
+                            logs.thread_left(self._journal.run, self._entry)
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error

@@ -307,6 +307,7 @@ class Execution:
         children_end, abandoned = self._stops.children_end(), bool(self._stopping) and not self._running
         held = children_end is not None or (abandoned and self._stops.waits_for_leftovers)
         if self._replay.outcome is not None and not held:
+            logs.signals_unseen(run, self._replay.unseen_signals())
             if self._replay.outcome.status == "pending":
                 return await self._continue(self._replay.outcome.result or b"")
             return await self._finish(self._replay.outcome, self._replay.error)

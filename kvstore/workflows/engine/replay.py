@@ -24,7 +24,7 @@ from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.engine import wait_for
-from kvstore.workflows.engine.scheduler import Scheduler, Unloaded
+from kvstore.workflows.engine.scheduler import Scheduler, SignalTask, Unloaded
 from kvstore.workflows.engine.variables import detach_decimal
 from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
@@ -232,6 +232,10 @@ class Replay(Scheduler):
         failure = entry.error if entry.error and entry.kind in STEPS else Failure.of(error)
         self._origins.append((error, replace(failure, position=entry.position)))
         return error
+
+    def unseen_signals(self) -> list[str]:
+        """The names of those that a task has consumed, which the code has then never looked at."""
+        return [task.unseen for task in self._branches if isinstance(task, SignalTask) and task.unseen]
 
     def is_journalled(self, error: BaseException) -> bool:
         """Whether the exception is the outcome of a call, rather than one that the code raised."""

@@ -40,6 +40,24 @@ class _Task(asyncio.Task[Any]):
         return self.number
 
 
+class SignalTask(_Task):
+    """A task of one `wait_signal`. It notices whether the code looks at it after it has consumed a signal."""
+
+    unseen = ""  # the signal's name
+
+    def done(self) -> bool:
+        self.unseen = ""
+        return super().done()
+
+    def result(self) -> Any:
+        self.unseen = ""
+        return super().result()
+
+    def __await__(self) -> Any:
+        self.unseen = ""
+        return super().__await__()
+
+
 class Scheduler(asyncio.AbstractEventLoop):
     def __init__(self) -> None:
         self.tasks: dict[asyncio.Task[Any], Context] = {}  # unfinished, in creation order
@@ -116,7 +134,8 @@ class Scheduler(asyncio.AbstractEventLoop):
             self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
         self._created += 1
         context = copy_context() if context is None else context
-        task = _Task(coro, self._created, loop=self, name=name, context=context)
+        kind = SignalTask if getattr(coro, "__qualname__", "") == "wait_signal" else _Task
+        task = kind(coro, self._created, loop=self, name=name, context=context)
         if self._unloaded:
             coro.close()
         else:
