@@ -414,8 +414,12 @@ class ShardRouter:
         return self._stamps()[0]
 
     def clients_time_ms(self) -> int:
-        """What clients use for that, and for timers. It lacks the lead of a correction, so that it does not skip."""
-        return self._stamps()[2]
+        """What clients use for that, and for timers. It lacks the lead of a correction, so that it does not skip.
+
+        The cache's age is added, since clients date the runs that they start by this time, which decides their order.
+        """
+        cached = self._stamps()[2]
+        return cached + self.environment.clock.boot_ms() - self._stamped_at_ms
 
     def _stamps(self) -> tuple[int, int, int]:
         """The second is that of the local shard furthest ahead. Cached: a thousand shards take a few ms."""

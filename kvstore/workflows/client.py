@@ -43,6 +43,7 @@ class Workflows(Recipe[C]):
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
         self._sequence = transitions.Sequence()
+        self._latest_start = 0
         self._unawaited: set[str] = set()  # the latest starts, which have probably not ended yet
 
     @typed_start
@@ -66,10 +67,11 @@ class Workflows(Recipe[C]):
         outcome, the error's `detail` is the id with which to repeat the call.
         """
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
-        run = _dated(run, options, await _stamp(kv, run.id))
+        run = _dated(run, options, await self._start_time(kv, workflow, run.id))
         try:
             with tracing.starting(run) as run:
                 await self._create(kv, run, arguments)
+            self._latest_start = max(self._latest_start, run.created_at)
         except KVError as error:
             if error.definite:
                 raise
@@ -196,10 +198,11 @@ class Workflows(Recipe[C]):
             raise TypeError(f"start must be a tuple of a workflow and its arguments, not {start!r:.60}")
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         signal_id = self._random_id() if signal_id is None else signal_id
-        now, new = await _stamp(kv, id), None
+        now, new = await (_stamp(kv, id) if start is None else self._start_time(kv, start[0], id)), None
         if start is not None:
             run, arguments = self._prepare(start[0], start[1:], id, options := StartOptions())
             new = tracing.linked(_dated(run, options, now)), arguments
+            self._latest_start = max(self._latest_start, now)
         try:
             return await control.signal(kv, id, name, data, signal_id=signal_id, now=now, start=new)
         except KVError as error:
@@ -230,6 +233,12 @@ class Workflows(Recipe[C]):
         `force=True` also deletes an unfinished run, without running its compensations.
         """
         return await control.delete(kv, id, now=await _stamp(kv, id), force=force)
+
+    async def _start_time(self, kv: Client, workflow: object, run_id: str) -> int:
+        """Invariant: a run that may have a limit is dated after the runs that this object has started before."""
+        now, earliest = await _stamp(kv, run_id), self._latest_start + 1
+        unlimited = isinstance(workflow, Workflow) and workflow.flow is None
+        return earliest if not unlimited and 0 < earliest - now <= TRAILING_SECONDS_MAX * 1000 else now
 
     async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
         await control.start(kv, run, arguments)

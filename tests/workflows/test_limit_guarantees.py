@@ -5,8 +5,9 @@ import itertools
 import threading
 import time
 from collections import defaultdict
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from unittest import mock
+from unittest.mock import patch
 
 import pytest
 
@@ -412,3 +413,32 @@ async def test_runs_that_are_created_together_keep_their_order(cluster, kv, runs
         for run_id in await kv.transact(start_all):
             await runs.result(run_id)
     assert applied == list(range(24))
+
+
+@simulated
+async def test_starts_from_new_clients_keep_their_order(cluster, kv, runs):
+    @workflow(concurrency=1)
+    async def event(number):
+        applied.append(number)
+
+    applied = []
+    async with AsyncExitStack() as stack:
+        clients = []
+        for _ in range(10):
+            clients.append(client := await stack.enter_async_context(cluster.client()))
+            await client.get("any")
+            await asyncio.sleep(0.017)  # each meets a node's cached time at another age
+        for number, client in enumerate(clients):
+            last = await Workflows(client).start(event, number)
+            await asyncio.sleep(0.003)
+    async with Worker(kv, [event]):
+        await runs.result(last)
+    assert applied == list(range(10))
+
+
+@simulated
+async def test_the_starts_of_one_caller_keep_their_order_if_its_time_steps_back(cluster, kv, runs):
+    first = await runs.start("event")
+    with patch.object(type(kv), "time", return_value=kv.time() - 1):
+        second = await runs.start("event")
+    assert (await runs.describe(first)).created_at < (await runs.describe(second)).created_at
