@@ -29,7 +29,7 @@ from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
-from kvstore.recipes.tasks import first, has_left_a_thread, spawn, stop
+from kvstore.recipes.tasks import first, has_left_a_thread, is_closing, spawn, stop
 
 CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
@@ -229,6 +229,7 @@ class _Slots:
     async def _call(self, message: Message) -> BaseException | None:
         """Return the handler's exception. Not even SystemExit may end the client's event loop."""
         decimal.setcontext(decimal.getcontext().copy())  # it is changed in place, so a copied Context would share it
+        task = asyncio.current_task()
         try:
             result = (
                 await _in_thread(self._threads, self._handler, message) if self._threads else self._handler(message)
@@ -240,12 +241,12 @@ class _Slots:
                 result = await result
                 while inspect.iscoroutine(result):  # a missing `await` must not acknowledge work that never ran
                     result = await result
-        except (KeyboardInterrupt, GeneratorExit):
-            raise
         except BaseException as error:
+            if isinstance(error, KeyboardInterrupt) or is_closing(error, task):
+                raise
             if has_left_a_thread(error):
                 self._warn(message, "was interrupted, but its call of asyncio.to_thread runs on: use a plain handler")
-            if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
+            if isinstance(error, asyncio.CancelledError) and task and task.cancelling():
                 raise
             return error
         finally:

@@ -56,3 +56,9 @@ def has_left_a_thread(error: BaseException | None) -> bool:
     cause = error.__cause__ if isinstance(error, TimeoutError) else error
     frames = traceback.walk_tb(cause.__traceback__) if isinstance(cause, asyncio.CancelledError) else ()
     return any(frame.f_code is _TO_THREAD for frame, _ in frames)
+
+
+def is_closing(error: BaseException, task: asyncio.Task[Any] | None) -> bool:
+    """Whether Python is closing the task's coroutine. User code may also raise GeneratorExit within the task."""
+    loop = asyncio._get_running_loop()
+    return isinstance(error, GeneratorExit) and (loop is None or asyncio.current_task(loop) is not task)

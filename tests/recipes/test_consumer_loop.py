@@ -75,6 +75,7 @@ async def test_slow_handlers_keep_their_messages_and_take_no_more_than_their_slo
         (ValueError("bad"), False, "ValueError: bad"),
         (SystemExit(3), False, "SystemExit: 3"),
         (asyncio.CancelledError(), False, "asyncio.exceptions.CancelledError"),
+        (GeneratorExit(), False, "GeneratorExit"),
         (SystemExit(3), True, "SystemExit: 3"),
         (StopIteration(), True, "RuntimeError: the handler raised StopIteration"),
     ],

@@ -12,7 +12,18 @@ from kvstore.client import Client, Compacted, Timeout, Watch
 from kvstore.runs import keys, transitions
 from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.runs.store import find
-from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, patched, step, wait_signal, workflow
+from kvstore.workflows import (
+    PayloadError,
+    RunFailed,
+    RunPaused,
+    Worker,
+    Workflows,
+    current,
+    patched,
+    step,
+    wait_signal,
+    workflow,
+)
 from kvstore.workflows.dispatching.recovery import CRASHES_MAX
 from tests.workflows.simulated import job, metric, reach, serve, simulated, work
 
@@ -343,3 +354,20 @@ def test_a_thread_that_an_async_step_leaves_behind_is_reported(timeout, patience
 
     simulated(main)()
     assert caplog.text.count("asyncio.to_thread runs on") == warnings
+
+
+@simulated
+async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
+    @step(retries=0)
+    async def leave():
+        raise GeneratorExit
+
+    @workflow
+    async def flow(in_step):
+        await (leave() if in_step else work(0))
+        raise GeneratorExit
+
+    async with Worker(kv, [flow]):
+        for in_step in (True, False):
+            with pytest.raises(RunFailed, match="GeneratorExit"):
+                await runs.result(await runs.start(flow, in_step))

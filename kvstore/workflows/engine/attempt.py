@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
-from kvstore.recipes.tasks import has_left_a_thread, spawn
+from kvstore.recipes.tasks import has_left_a_thread, is_closing, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
@@ -244,7 +244,7 @@ class Attempt:
                 thread.cancel()
 
         start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
-        previous, progress, timeout = CURRENT.get(), self._progress, None
+        previous, progress, timeout, task = CURRENT.get(), self._progress, None, asyncio.current_task()
         CURRENT.set(self._context)
         try:
             on_loop, on_thread = self._hook()
@@ -274,9 +274,9 @@ class Attempt:
                 raise _Withdrawn from None
             raise
         except BaseException as error:
-            if isinstance(error, GeneratorExit) or is_ctrl_c(error):
+            if is_closing(error, task) or is_ctrl_c(error):
                 raise
-            if (task := asyncio.current_task()) and task.cancelling():
+            if task and task.cancelling():
                 raise (error if isinstance(error, asyncio.CancelledError) else asyncio.CancelledError()) from None
             raise (
                 _Withdrawn() if progress.saw_cancellation else RuntimeError(f"step {step.name!r} raised {error!r}")

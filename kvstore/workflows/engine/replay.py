@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.recipes.tasks import is_closing
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, rules_of
@@ -330,9 +331,10 @@ class Replay(Scheduler):
     async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
         detach_decimal()
         CURRENT.set(RunContext(self.run.id, self.run.name, payloads=self.payloads))
+        task = asyncio.current_task()
         try:
             outcome = Outcome("completed", await self._hold_errors(body))
-        except (Unloaded, GeneratorExit, KeyboardInterrupt):
+        except (Unloaded, KeyboardInterrupt):
             raise
         except asyncio.CancelledError as error:
             outcome = Outcome("cancelled") if self._main.cancelling() else Outcome("failed", error=Failure.of(error))
@@ -341,6 +343,8 @@ class Replay(Scheduler):
                     "failed", error=Failure("TimeoutError", "the run exceeded its timeout", "", "timeout")
                 )
         except BaseException as error:
+            if is_closing(error, task):
+                raise
             outcome = _continuation(error) or Outcome("failed", error=self._failure(error))
         self.returned = True
         await self._end_branches(failed=outcome.status == "failed")
