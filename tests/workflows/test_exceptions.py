@@ -27,6 +27,7 @@ import multidict
 import pydantic
 import pytest
 import yarl
+from django.core.exceptions import ValidationError
 
 from kvstore.client import Conflict
 from kvstore.runs.records import Failure
@@ -359,3 +360,21 @@ async def test_a_huge_exception_can_still_be_caught(driver):
     assert await driver.complete(load, False) == [1_500, "1000 validation errors"]
     record = await driver.execute(await driver.start(load, True), load)
     assert (record.status, "'errors'" in record.error.message) == ("paused", True)
+
+
+@driven
+async def test_the_validation_errors_of_django_can_be_read(driver):
+    @step(retries=0)
+    async def clean(messages):
+        raise ValidationError(messages)
+
+    @workflow
+    async def flow(messages):
+        try:
+            await clean(messages)
+        except ValidationError as error:
+            await sleep(60)
+            return [error.messages, getattr(error, "message_dict", None)]
+
+    assert await driver.complete(flow, "bad") == [["bad"], None]
+    assert await driver.complete(flow, {"a": ["bad", "worse"]}) == [["bad", "worse"], {"a": ["bad", "worse"]}]

@@ -27,6 +27,7 @@ EXCEPTIONS_MAX = 5_000  # members and causes
 CAUSES_MAX = 10
 _VALIDATION_ERROR = ("pydantic_core", "ValidationError")  # keeps its state outside Python
 _PRINTING = ("__str__", "__repr__")
+_ITSELF = ["itself"]  # a list of only the exception that has it, as in Django's ValidationError
 _NEVER_STORED = ("__suppress_context__", "__traceback__")
 
 
@@ -135,7 +136,10 @@ class _Writer(snapshots.Writer):
             stored.args = [self.part(one, "an argument") for one in error.args]
         for number, (name, value) in enumerate(fields_of(error).items()):
             what = f"the attribute {name!r}"
-            stored.fields[name] = self.part(value, what) if number < FIELDS_MAX else ["unstored", what]
+            if type(value) is list and len(value) == 1 and value[0] is error:
+                stored.fields[name] = _ITSELF
+            else:
+                stored.fields[name] = self.part(value, what) if number < FIELDS_MAX else ["unstored", what]
         if (package_of(kinds[0]), kinds[0].__name__) == _VALIDATION_ERROR:
             lines = [] if self._bare else error.errors()
             details = [{key: self.part(one, "an input") for key, one in line.items()} for line in lines]
@@ -184,7 +188,7 @@ class _Reader(snapshots.Reader):
             wrong = {}
             for name, value in fields.items():
                 try:
-                    snapshots.set_field(error, name, value)
+                    snapshots.set_field(error, name, [error] if stored.fields[name] == _ITSELF else value)
                 except (AttributeError, TypeError):  # a read-only slot of an extension class
                     wrong[name] = value
             return error, wrong
