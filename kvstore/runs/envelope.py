@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime, time, timedelta, timezone
+from datetime import datetime, timedelta, timezone
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -32,6 +32,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     zone: str = ""  # of a datetime or, since 0.5.0, of a time
     # Since 0.5.0:
     setting: int | None = None  # the flags of a pattern, or the `maxlen` of a deque
+    fold: int = 0  # of a time or a naive datetime, which are stored as text
     digits: str = ""  # of a JSON number that the stored float only approximates
     factory: str = ""  # the name of a defaultdict's, if that is a built-in class
     whole: bool = False  # the stored form is a finished instance, so a reader runs none of its validators
@@ -42,6 +43,11 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     remade: tuple[str, ...] = ()  # the attributes and fields that only the instance's class can make again
     layouts: tuple[tuple[str, ...], ...] = ()  # as a payload's only note: the name and keys of each hinted class
     root: Note | None = None  # of the value inside a root model
+
+    @property
+    def adjusts_text(self) -> bool:
+        """Whether the value is a time or datetime whose text lacks its fold or zone."""
+        return bool(self.fold or (self.zone and self.offset is None))
 
 
 class _Notes(msgspec.Struct, array_like=True):
@@ -133,9 +139,6 @@ def decode(
             value = type(value)(map(visit, value))
         elif note and offsets and note.offset is not None and isinstance(value, datetime):
             value = _in_zone(value, timedelta(seconds=note.offset), note.zone if zones else "")
-        elif note and zones and note.zone and note.offset is None and isinstance(value, str):
-            with suppress(KeyError, ValueError, OSError):
-                value = time.fromisoformat(value).replace(tzinfo=ZoneInfo(note.zone))
         return wrap(value, note) if wrap and note and note.classes else value
 
     return visit(msgpack.decode(body))

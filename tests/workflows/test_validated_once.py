@@ -854,6 +854,7 @@ class Paper(enum.Enum):
     RATIO = 1.41
 
 
+REPEATED = datetime(2027, 10, 31, 2, 30, fold=1)
 ITEMS = [Paid(1), Refunded(1), "007", Decimal("1.5"), Size.SMALL, 2**60 + 1, 0.5, (1,), [1], UUID(int=1), Line(cents=1)]
 
 
@@ -879,7 +880,10 @@ def test_json_may_name_the_items_of_such_a_member():
     assert from_json([{"$type": "Refunded", "id": 1}], list[Paid] | list[Refunded]) == [Refunded(1)]
 
 
-@pytest.mark.parametrize("value", [*Paper, time(9, tzinfo=ZoneInfo("Europe/Berlin")), time(9, tzinfo=UTC), time(9)])
+@pytest.mark.parametrize(
+    "value",
+    [*Paper, time(9, tzinfo=ZoneInfo("Europe/Berlin")), time(9, tzinfo=UTC), time(9), time(9, fold=1), REPEATED],
+)
 def test_unusual_enums_and_times_arrive_as_they_were(value):
     holders = (
         dataclasses.make_dataclass("Holder", [("it", type(value))]),
@@ -895,3 +899,8 @@ def test_a_union_of_one_generic_class_keeps_its_type_arguments():
     for item, other in itertools.permutations(ITEMS, 2):
         for arrived in routes(box(item), box[type(other)] | box[type(item)]):
             assert state(arrived) == state(box(item))
+
+
+def test_a_fold_does_not_change_what_arrives_without_a_hint():
+    for hinted, unhinted in routes((REPEATED, REPEATED), tuple[datetime | None, Any]):
+        assert (hinted.fold, unhinted) == (1, "2027-10-31T02:30:00")

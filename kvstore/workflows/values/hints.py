@@ -54,6 +54,10 @@ class Shape(NamedTuple):
     named: dict[str, Any]  # the hints that it mentions, by the names of their classes
 
     @property
+    def has_clocks(self) -> bool:
+        return "datetime" in self.named or "time" in self.named
+
+    @property
     def has_subclasses(self) -> bool:
         return any(map(type.__subclasses__, self.records))
 

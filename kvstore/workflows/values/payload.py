@@ -19,7 +19,7 @@ import zlib
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple, NoReturn, Protocol
 
@@ -39,8 +39,8 @@ from kvstore.workflows.values.unhinted import sampler_for
 from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
-    "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass, an attrs class, a "
-    "msgspec.Struct or a pydantic model, or pass a converter"
+    "use None, bool, 64-bit int, float, str, bytes, list, tuple, set, dict, datetime, Decimal, UUID, an enum, a "
+    "dataclass, an attrs class, a msgspec.Struct or a pydantic model, or pass a converter. For an ORM's row, use its id"
 )
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
 _TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a false match only costs time
@@ -167,7 +167,7 @@ class Payloads:
         classes, records = _needs_classes(value, hint), _records(hint) if self.rules else ()
         # Only msgspec can store a dataclass as the key of a dict, or read one there.
         with suppress(TypeError, RecursionError, msgspec.DecodeError):
-            if classes or (self.rules and _TIMESTAMP.search(data)):
+            if classes or (self.rules and (_TIMESTAMP.search(data) or _has_clocks(hint))):
                 return Writer(self.converter, zones=self.rules, classes=classes or bool(records)).write(value)
             if records:
                 msgspec.msgpack.decode(data)  # release 0.4.0 reads a payload with notes in this way
@@ -192,7 +192,7 @@ class Payloads:
                 node = data if isinstance(data, Node) else self.load(data)
                 if not self.rules or (typed := with_typed_keys(node.value, hint)) == node.value:
                     raise
-                value, validated = self._read(Node(typed, node.whole), hint)
+                value, validated = self._read(node.part(typed), hint)
             return value, validated or changed
 
     def _read(self, data: bytes | Node, hint: Any) -> tuple[Any, bool]:
@@ -204,7 +204,7 @@ class Payloads:
             if shape.native and not (data.startswith(envelope.NOTED) or (self.noted and shape.converts)):
                 return msgspec.msgpack.decode(data, type=hint), shape.active
             data = self.load(data)
-        reader = Reader(self.converter, whole=data.whole, noted=self.noted)
+        reader = Reader(self.converter, whole=data.whole, clocks=data.clocks, noted=self.noted)
         return reader.read(data.value, hint), reader.validated
 
     def load(self, data: bytes) -> Node:
@@ -213,7 +213,8 @@ class Payloads:
         if any(note.offset is not None for note in heeded) and (run := _calling_run()) is not None:
             run.require_rules("a datetime has kept its offset")
         value = envelope.decode(body, notes, Noted, offsets=self.rules, zones=True)
-        return Node(value, any(note.whole for note in heeded), any(note.digits for note in heeded))
+        whole, clocks = any(note.whole for note in heeded), any(note.adjusts_text for note in heeded)
+        return Node(value, whole, clocks, any(note.digits for note in heeded))
 
     def check(self, hint: Any, what: str) -> None:
         """Raises PayloadError if values of this type cannot arrive. Runs of 0.3.0 only find out if they have to."""
@@ -237,7 +238,11 @@ class Node:
 
     value: Any
     whole: bool  # the payload has instances that were stored whole
-    long_numbers: bool = False  # it is JSON, whose only notes are digits
+    clocks: bool  # it has notes that adjust the text of times
+    long_numbers: bool  # it is JSON, whose only notes are digits
+
+    def part(self, value: Any) -> Node:
+        return Node(value, self.whole, self.clocks, self.long_numbers)
 
 
 PLAIN = Payloads()
@@ -265,7 +270,13 @@ def _needs_classes(value: object, hint: Any) -> bool:
         shape = hints.shape(hint)
     except _ERRORS:
         return False
-    return not shape.native or shape.active or shape.has_subclasses or "time" in shape.named
+    return not shape.native or shape.active or shape.has_subclasses
+
+
+def _has_clocks(hint: Any) -> bool:
+    with suppress(*_ERRORS):
+        return hint is not Any and hint is not _UNKNOWN and hints.shape(hint).has_clocks
+    return False
 
 
 def _converts(hint: Any) -> bool:
@@ -408,8 +419,7 @@ class Signature:
             if data.startswith(envelope.NOTED):
                 call = unwrap((node := payloads.load(data)).value)
                 args, kwargs = (call, {}) if isinstance(call, list) else (unwrap(call["args"]), call["kwargs"])
-                part = partial(Node, whole=node.whole, long_numbers=node.long_numbers)
-                return list(map(part, args)), {key: part(one) for key, one in kwargs.items()}
+                return list(map(node.part, args)), {key: node.part(one) for key, one in kwargs.items()}
             call = _CALL.decode(data)
         except _ERRORS as error:
             raise PayloadError(f"{self._input} cannot be read: {error}") from None

@@ -16,8 +16,10 @@ import itertools
 import re
 from collections import abc, defaultdict, deque
 from contextlib import suppress
+from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, get_args
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -61,12 +63,13 @@ class Renamed(_LosesFields):
 
 
 class Reader:
-    """`whole` is whether the payload has instances that were stored whole. For `noted`, see `Payloads`."""
+    """For `whole` and `clocks`, see `payload.Node`, and for `noted`, `Payloads`."""
 
-    def __init__(self, converter: Converter | None, *, whole: bool, noted: bool) -> None:
+    def __init__(self, converter: Converter | None, *, whole: bool, clocks: bool, noted: bool) -> None:
         self.validated = False  # another reading may give another value, for example because validators have run
         self._converter = converter
         self._whole = whole
+        self._clocks = clocks
         self._noted = noted
         self._enclosing: list[Plan] = []  # of the instances that are being rebuilt
         self._packages: dict[str, set[str]] = {}  # those that have loaded a class, by its name
@@ -74,9 +77,11 @@ class Reader:
     def read(self, node: Any, hint: Any) -> Any:
         if type(node) is hint and hint in hints.SCALARS:
             return node
+        if self._clocks and hint in (datetime, time):
+            return _adjusted(msgspec.convert(unwrap(node), hint), _note(node))
         shape = hints.shape(hint)
         rebuilds = self._whole and shape.records and (shape.active or self._enclosing or shape.has_subclasses)
-        if shape.native and not rebuilds and not (self._noted and shape.converts):
+        if shape.native and not (rebuilds or (self._noted and shape.converts) or (self._clocks and shape.has_clocks)):
             self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
         if (bare := hints.bare(hint)) is not hint:
@@ -358,6 +363,12 @@ def _changes(node: Any, result: Any) -> int:
     if isinstance(value, list | tuple) and isinstance(result, abc.Collection):
         return changed + sum(map(_changes, value, result))
     return changed
+
+
+def _adjusted(value: datetime | time, note: Note) -> datetime | time:
+    if not note.adjusts_text:
+        return value
+    return value.replace(tzinfo=ZoneInfo(note.zone) if note.zone else value.tzinfo, fold=note.fold)
 
 
 def _member(kind: Any, stored: Any) -> Any:

@@ -100,8 +100,10 @@ class Writer:
             zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
             classes = self._notes.get(place, Note()).classes
             self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
-        if kind is time and self._zones and self._classes and isinstance(value.tzinfo, ZoneInfo):  # it has no offset
-            self._notes[place] = replace(self._notes[place], zone=value.tzinfo.key or "")
+        elif kind in (datetime, time) and self._zones:
+            key = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+            if key or value.fold:
+                self._notes[place] = Note(_names(kind), zone=key or "", fold=value.fold)
         if kind in _LEAVES or isinstance(value, UUID):
             return value
         if self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind):
@@ -160,7 +162,7 @@ class Writer:
             self._in_model, self._maker = outer
         if plan.root:
             root = self._notes.get(place, Note())
-            note = replace(note, root=root, offset=root.offset, zone=root.zone)
+            note = replace(note, root=root, offset=root.offset, zone=root.zone, fold=root.fold)
         self._notes[place] = note
         return stored
 
