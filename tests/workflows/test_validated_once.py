@@ -904,3 +904,11 @@ def test_a_union_of_one_generic_class_keeps_its_type_arguments():
 def test_a_fold_does_not_change_what_arrives_without_a_hint():
     for hinted, unhinted in routes((REPEATED, REPEATED), tuple[datetime | None, Any]):
         assert (hinted.fold, unhinted) == (1, "2027-10-31T02:30:00")
+
+
+def test_an_ordered_dict_keeps_its_order_under_a_plain_hint():
+    (recent := collections.OrderedDict(a=1, b=2)).move_to_end("a")
+    for hint in (Any, dict[str, int]):
+        assert [list(one) for one in routes(recent, hint)] == [["b", "a"]] * 4
+    (counts := collections.OrderedDict({1: 1, 2: 2})).move_to_end(1)
+    assert [list(one.counts) for [one] in routes([Stock(counts)], list[Stock])] == [[2, 1]] * 4

@@ -16,7 +16,7 @@ import re
 import reprlib
 import typing
 import zlib
-from collections import abc
+from collections import OrderedDict, abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache
@@ -167,7 +167,7 @@ class Payloads:
         classes, records = _needs_classes(value, hint), _records(hint) if self.rules else ()
         # Only msgspec can store a dataclass as the key of a dict, or read one there.
         with suppress(TypeError, RecursionError, msgspec.DecodeError):
-            if classes or (self.rules and (_TIMESTAMP.search(data) or _has_clocks(hint))):
+            if classes or (self.rules and _loses_details(value, hint, data)):
                 return Writer(self.converter, zones=self.rules, classes=classes or bool(records)).write(value)
             if records:
                 msgspec.msgpack.decode(data)  # release 0.4.0 reads a payload with notes in this way
@@ -273,10 +273,25 @@ def _needs_classes(value: object, hint: Any) -> bool:
     return not shape.native or shape.active or shape.has_subclasses
 
 
-def _has_clocks(hint: Any) -> bool:
+def _loses_details(value: object, hint: Any, data: bytes) -> bool:
+    """Whether `data`, which msgspec has made of the value, may lack a time's zone or fold, or a mapping's order."""
     with suppress(*_ERRORS):
-        return hint is not Any and hint is not _UNKNOWN and hints.shape(hint).has_clocks
-    return False
+        if hint is not Any and hint is not _UNKNOWN and hints.shape(hint).has_clocks:
+            return True
+    return len(data) <= PAYLOAD_BYTES_MAX and bool(_TIMESTAMP.search(data) or _has_ordered_dict(value))
+
+
+def _has_ordered_dict(value: Any) -> bool:
+    """msgspec stores its keys in the order of their insertion, and ignores `move_to_end`."""
+    if type(value) in hints.SCALARS:
+        return False
+    if isinstance(value, dict):
+        parts: Any = value.values()
+    elif isinstance(value, list | tuple):
+        parts = value
+    else:
+        parts = plan_of(type(value)).fields_of(value).values() if hints.is_record(type(value)) else ()
+    return isinstance(value, OrderedDict) or any(map(_has_ordered_dict, parts))
 
 
 def _converts(hint: Any) -> bool:
