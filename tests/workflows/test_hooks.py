@@ -188,6 +188,38 @@ with SyncClient(sys.argv[1], timeout=60) as kv, Worker(kv, [report]) as worker:
 """
 
 
+DJANGO_ATOMIC = """
+import sys
+from contextlib import nullcontext, suppress
+import django
+from django.conf import settings
+from django.db import transaction
+from kvstore.client import SyncClient
+from kvstore.workflows import Worker, step, workflow
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[2]}})
+django.setup()
+
+@step(retries=0)
+def save(savepoint):
+    with suppress(django.db.IntegrityError), transaction.atomic(savepoint=savepoint):  # `Model.save` makes none
+        raise django.db.IntegrityError
+
+@workflow
+async def report():
+    await save(True)
+    with suppress(transaction.TransactionManagementError):
+        await save(False)
+        raise AssertionError("the rollback went unnoticed")
+
+def hook(context):
+    return transaction.atomic() if context.threaded else nullcontext()
+
+with SyncClient(sys.argv[1], timeout=60) as kv, Worker(kv, [report], around_step=hook) as worker:
+    worker.runs.result(worker.runs.start(report))
+"""
+
+
 DJANGO_ASYNC = """
 import asyncio, sys
 import django
@@ -241,6 +273,10 @@ asyncio.run(main())
 @pytest.mark.parametrize("program", [DJANGO, DJANGO_ASYNC], ids=["plain", "async"])
 def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_path, program):
     subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
+
+
+def test_a_step_fails_if_django_would_roll_it_back_in_silence(cluster, tmp_path):
+    subprocess.run([sys.executable, "-c", DJANGO_ATOMIC, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
 @simulated

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
-from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
+from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import has_left_a_thread, is_closing, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
@@ -226,6 +226,8 @@ class Attempt:
                 with RecycledConnections(), on_thread:
                     result = call()
                     self._require_wanted(None if on_thread is _NOTHING else result)
+                    if on_thread is not _NOTHING:
+                        refuse_quiet_rollback()
                     if not (inspect.isawaitable(result) or committing.set_running_or_notify_cancel()):
                         raise _Withdrawn
                     return result
