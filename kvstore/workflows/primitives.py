@@ -57,7 +57,7 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
     if entry.error is not None:
         raise replay.raised(TimeoutError(entry.error.message), entry)
     if isinstance(task := asyncio.current_task(), SignalTask):
-        task.unseen = name
+        task.consumed(entry)
     try:
         return None if entry.value is None else replay.receive(entry, read)
     except PayloadError as error:

@@ -302,3 +302,26 @@ async def test_a_signal_that_goes_to_a_forgotten_task_is_reported(driver, caplog
     assert [lost in one for one in caplog.messages if "has lost" in one] == [True] * (
         losers in ("leaked", "cancelled late")
     )
+
+
+@pytest.mark.parametrize("callback", [False, True])
+@driven
+async def test_the_next_generation_gets_a_signal_that_went_to_a_forgotten_task(driver, callback):
+    @workflow
+    async def either(first=True):
+        if not first:
+            with suppress(TimeoutError):
+                return await wait_signal("b", timeout=0)
+            return "seen before"
+        tasks = {asyncio.create_task(wait_signal(name)) for name in "ab"}
+        _, [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if callback:
+            loser.add_done_callback(lambda _: None)
+        await sleep(1)
+        await continue_as_new(False)
+
+    run_id = await driver.start(either)
+    for name in "ab":
+        await driver.signal(run_id, name, name)
+    await driver.execute(run_id, either)
+    assert await driver.result(run_id) == ("seen before" if callback else "b")

@@ -13,6 +13,7 @@ from typing import Any
 from kvstore.client import Compare, Delete, Item
 from kvstore.runs import generations, store, transitions
 from kvstore.runs.keys import prefix_end
+from kvstore.runs.records import Entry
 from kvstore.workflows import logs
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
@@ -33,11 +34,12 @@ def next_version(versions: Mapping[int, Workflow[..., Any]], current: int, argum
     return current
 
 
-async def continue_run(journal: Journal, arguments: bytes, version: int) -> None:
-    """Raises Lost."""
+async def continue_run(journal: Journal, arguments: bytes, version: int, unseen: Sequence[Entry]) -> None:
+    """The signals of the `unseen` entries count as unread, and so pass to the next generation. Raises Lost."""
     run, keys, seen = journal.run, journal.keys, None
     entries = sorted(journal.entries.values(), key=lambda entry: entry.order)
-    consumed = [entry.ref for entry in entries if entry.kind == "signal" and entry.ref]
+    kept = {"", *(entry.ref for entry in unseen)}
+    consumed = [entry.ref for entry in entries if entry.kind == "signal" and entry.ref not in kept]
     rejected = sorted((one for one in journal.unread_signals() if one.error), key=lambda one: one.sent_at)
     dropped = rejected[: max(len(rejected) - REJECTED_MAX, 0)]
     if read := [keys.signal(signal_id) for signal_id in (*(one.id for one in dropped), *consumed)]:

@@ -307,9 +307,9 @@ class Execution:
         children_end, abandoned = self._stops.children_end(), bool(self._stopping) and not self._running
         held = children_end is not None or (abandoned and self._stops.waits_for_leftovers)
         if self._replay.outcome is not None and not held:
-            logs.signals_unseen(run, self._replay.unseen_signals())
             if self._replay.outcome.status == "pending":
                 return await self._continue(self._replay.outcome.result or b"")
+            logs.signals_unseen(run, [entry.name for entry in self._replay.unseen_signals()])
             return await self._finish(self._replay.outcome, self._replay.error)
         self._permits.expire()
         until, ready = self._next_time(children_end), () if held else self._ready
@@ -437,7 +437,7 @@ class Execution:
         if self._journal.cancel is not None and not self._replay.order:  # code that never waits would never see it
             return await self._finish(Outcome("cancelled"))
         version = continuation.next_version(self._versions, self._workflow.version, arguments, self._journal.payloads)
-        await continuation.continue_run(self._journal, arguments, version)
+        await continuation.continue_run(self._journal, arguments, version, self._replay.unseen_signals())
         return Result.CONTINUED
 
     async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> Result:

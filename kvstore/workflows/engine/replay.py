@@ -234,8 +234,8 @@ class Replay(Scheduler):
         self._origins.append((error, replace(failure, position=entry.position)))
         return error
 
-    def unseen_signals(self) -> list[str]:
-        """The names of those that a task has consumed, which the code has then never looked at."""
+    def unseen_signals(self) -> list[Entry]:
+        """The entries of those that a task has consumed, which the code has then never looked at."""
         return [task.unseen for task in self._branches if isinstance(task, SignalTask) and task.unseen]
 
     def is_journalled(self, error: BaseException) -> bool:

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import Context, copy_context
 from typing import Any, NoReturn
 
+from kvstore.runs.records import Entry
 from kvstore.workflows.errors import WorkflowError
 
 CALLBACKS_MAX = 1_000_000  # between two journal entries
@@ -43,18 +44,30 @@ class _Task(asyncio.Task[Any]):
 class SignalTask(_Task):
     """A task of one `wait_signal`. It notices whether the code looks at it after it has consumed a signal."""
 
-    unseen = ""  # the signal's name
+    unseen: Entry | None = None
+    _listeners = -1  # done callbacks, other than the scheduler's
+
+    def consumed(self, entry: Entry) -> None:
+        self.unseen = None if self._listeners else entry
+
+    def add_done_callback(self, *args: Any, **options: Any) -> None:
+        self.unseen, self._listeners = None, self._listeners + 1
+        super().add_done_callback(*args, **options)
+
+    def remove_done_callback(self, callback: Any, /) -> int:
+        self._listeners -= (removed := super().remove_done_callback(callback))
+        return removed
 
     def done(self) -> bool:
-        self.unseen = ""
+        self.unseen = None
         return super().done()
 
     def result(self) -> Any:
-        self.unseen = ""
+        self.unseen = None
         return super().result()
 
     def __await__(self) -> Any:
-        self.unseen = ""
+        self.unseen = None
         return super().__await__()
 
 
