@@ -241,6 +241,8 @@ class _Slots:
                 result = await result
                 while inspect.iscoroutine(result):  # a missing `await` must not acknowledge work that never ran
                     result = await result
+            if inspect.isgenerator(result) or inspect.isasyncgen(result):
+                raise TypeError("the handler returned a generator, whose code has not run")
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) or is_closing(error, task):
                 raise

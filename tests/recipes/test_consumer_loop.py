@@ -427,3 +427,11 @@ async def test_a_thread_that_an_async_handler_leaves_behind_is_reported(cluster,
         async with queue.consume(handle, timeout=1):
             await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
     assert "asyncio.to_thread runs on" in logged.output[0]
+
+
+@simulated
+async def test_a_generator_behind_a_lambda_is_not_acknowledged(cluster, kv):
+    queue = await filled(kv, max_attempts=1)
+    async with queue.consume(lambda message: (byte for byte in message.value)):
+        await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
+    assert "returned a generator" in (await queue.dead_letters())[0].error
