@@ -378,3 +378,11 @@ async def test_the_validation_errors_of_django_can_be_read(driver):
 
     assert await driver.complete(flow, "bad") == [["bad"], None]
     assert await driver.complete(flow, {"a": ["bad", "worse"]}) == [["bad", "worse"], {"a": ["bad", "worse"]}]
+
+
+def test_of_classes_only_those_of_exceptions_are_restored():
+    again = exception_snapshots.restore(exception_snapshots.take(KeyError(ValidationError, Point)))
+    assert (again.args[0], type(again.args[1])) == (ValidationError, Unstored)
+    assert type(Reader(frozenset()).read(["class", "subprocess", "Popen"])) is Unstored
+    with pytest.raises(WorkflowError, match="cannot restore"):
+        again.args[1].__name__  # noqa: B018

@@ -4,7 +4,7 @@ None, bool, int, float, str and bytes stand for themselves. Any other value is a
 
 Invariant: a value comes back equal and of the same class, or as an `Unstored`.
 Invariant: stored data selects only classes that are already loaded, and only those that hold data. It imports nothing,
-           calls no constructor other than those named here, and never yields a function or a class.
+           calls no constructor other than those named here, and yields no function, and no class but an exception's.
 """
 
 from __future__ import annotations
@@ -225,6 +225,9 @@ class Writer:
             return self._unstored(what)
         if issubclass(kind, BaseException):
             return self.exception(value, what)
+        if isinstance(value, type) and issubclass(value, BaseException):
+            self._spend(len(value.__module__) + len(value.__qualname__))
+            return ["class", value.__module__, value.__qualname__]
         self._spend(len(kind.__module__) + len(kind.__qualname__))
         if issubclass(kind, enum.Enum):
             member = value.value if issubclass(kind, enum.Flag) else value.name
@@ -294,6 +297,8 @@ class Reader:
             return parts[0].decode(errors="surrogatepass")
         if tag == "exception":
             return self.exception(parts[0])
+        if tag == "class":
+            return find_class(parts[0], parts[1], BaseException) or Unstored(f"{parts[1]!s:.100}")
         if tag == "enum":
             kind = find_class(parts[0], parts[1], enum.Enum)
             return kind(int(self.read(parts[2]))) if issubclass(kind, enum.Flag) else kind.__members__[parts[2]]

@@ -61,7 +61,7 @@ class Unstored:
 
     def __getattr__(self, name: str) -> NoReturn:
         absent = self._names is not None and name not in self._names and not name.startswith("_")
-        if absent or name.startswith("__"):  # Python looks for optional attributes, such as __notes__
+        if absent or (name.startswith("__") and name != "__name__"):  # Python looks for optional ones, as __notes__
             raise AttributeError(name)
         self.refuse()
 
