@@ -442,3 +442,16 @@ async def test_the_starts_of_one_caller_keep_their_order_if_its_time_steps_back(
     with patch.object(type(kv), "time", return_value=kv.time() - 1):
         second = await runs.start("event")
     assert (await runs.describe(first)).created_at < (await runs.describe(second)).created_at
+
+
+def test_a_skipped_tick_names_the_version_that_holds_it_up(caplog):
+    async def report():
+        await wait_signal("never")
+
+    async def main(cluster, kv, runs):
+        for version in (1, 2):
+            async with Worker(kv, [workflow(report, version=version, cron="* * * * * *", overlap="skip")]):
+                await asyncio.sleep(3)
+            assert ("is waiting, and needs a worker of version 1" in caplog.text) == (version == 2)
+
+    simulated(main)()

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from kvstore.client import Client, Put
 from kvstore.runs.keys import ROOT, escape_name
-from kvstore.runs.records import FINISHED, Record, Time, encode, try_decode
+from kvstore.runs.records import FINISHED, Record, Run, Time, encode, try_decode
 from kvstore.runs.store import find_readable
 from kvstore.runs.transitions import Plan, create, new_run, unchanged
 from kvstore.workflows.cron_schedule import Schedule
@@ -80,7 +80,7 @@ class Cron:
             return True
         seed = seed or kv.random.randbytes(8).hex()
         previous = (cursor.started or cursor.time) // 1000 if cursor else 0
-        busy = self._workflow.overlap == "skip" and await self._is_unfinished(kv, previous)
+        busy = await self._unfinished(kv, previous) if self._workflow.overlap == "skip" else None
         time, started = max(tick or 0, handled), previous if busy else tick or 0
         new = Cursor(self._text, time * 1000, seed, correction.stamp, 0 if started == time else started * 1000)
         plan = Plan([unchanged(self._key, found)], [Put(0, self._key, encode(new))])
@@ -90,7 +90,8 @@ class Cron:
         advanced = (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
         if advanced and busy and tick is not None:
             self._metrics.cron_skipped.inc()
-            log.warning("run %r was skipped, because run %r is unfinished", self._id(tick), self._id(previous))
+            needs = "" if busy.version == self._workflow.version else f", and needs a worker of version {busy.version}"
+            log.warning("run %r was skipped, because run %r is %s%s", self._id(tick), busy.id, busy.status, needs)
         return advanced
 
     def _shared_tick(self, cursor: Cursor, now: int) -> int | None:
@@ -100,9 +101,9 @@ class Cron:
             return tick and self._schedule.latest(tick - 1, tick)
         return None
 
-    async def _is_unfinished(self, kv: Client, tick: int) -> bool:
+    async def _unfinished(self, kv: Client, tick: int) -> Run | None:
         stored = await find_readable(kv, self._id(tick))
-        return stored is not None and stored.run.status not in FINISHED
+        return stored.run if stored and stored.run.status not in FINISHED else None
 
     def _id(self, tick: int) -> str:
         return f"{self._workflow.name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -312,6 +312,8 @@ class Attempt:
         manager = around(self._context)
         if self._step.threaded and isinstance(manager, AbstractContextManager):
             return _NOTHING, hooks.Entered(manager)
+        if self._step.threaded:
+            hooks.warn_of_thread()
         return hooks.Entered(manager), _NOTHING
 
     def _timed_out(self, limit: float) -> TimeoutError:
