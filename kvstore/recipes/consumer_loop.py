@@ -198,8 +198,11 @@ class _Slots:
             error = TimeoutError(f"the handler took longer than {self._timeout:g} s")
         elif handling.cancelled():
             error = None if state.abandoned else RuntimeError("the handler cancelled its own task")
-        else:
-            error = handling.result()
+        elif (error := handling.result()) is not None and state.abandoned and self._expired.done():
+            self._warn(message, "failed while it was being stopped, and is released", error)
+            error = None
+        elif self._timeout is not None and self._loop.time() - began > self._timeout:
+            self._warn(message, "ended after its timeout, which could not stop it because the event loop was blocked")
         try:
             return await self._settle(message, error), overran
         except ClaimLost:

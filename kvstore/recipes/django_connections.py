@@ -34,7 +34,7 @@ def refuse_quiet_rollback() -> None:
     """Call this inside a hook, after its work. Django's `atomic` rolls back a broken transaction without raising."""
     if (database := _database()) is not None and any(one.needs_rollback for one in database.connections.all()):
         raise sys.modules["django.db.transaction"].TransactionManagementError(
-            "the step's SQL transaction can only be rolled back, probably because the step caught a database error: "
+            "the step's SQL transaction can only be rolled back. If the step has caught a database error, "
             "put the statement that may fail in an `atomic` block of its own"
         )
 

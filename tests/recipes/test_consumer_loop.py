@@ -16,8 +16,8 @@ from jepsen import simulate
 from kvstore.client import Client, Forbidden, Invalid
 from kvstore.recipes import Queue, QueueCounts, tasks
 from kvstore.recipes.partition import Partition
-from kvstore.testing import ThreadedCluster
-from kvstore.testing.polling import eventually
+from kvstore.testing import LocalCluster, ThreadedCluster
+from kvstore.testing.polling import eventually, until
 
 EMPTY = QueueCounts(0, 0, 0, 0)
 
@@ -435,3 +435,26 @@ async def test_a_generator_behind_a_lambda_is_not_acknowledged(cluster, kv):
     async with queue.consume(lambda message: (byte for byte in message.value)):
         await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
     assert "returned a generator" in (await queue.dead_letters())[0].error
+
+
+@simulated
+async def test_an_error_that_the_stop_causes_uses_no_attempt(cluster, kv):
+    async def handle(message):
+        try:
+            await asyncio.sleep(3600)
+        finally:
+            raise ConnectionError
+
+    queue = await filled(kv, max_attempts=1)
+    async with queue.consume(handle, shutdown_timeout=1):
+        await reach(cluster, queue, QueueCounts(0, 0, 1, 0))
+    assert (await queue.claim(0)).attempt == 1
+
+
+async def test_a_handler_that_blocks_past_its_timeout_is_reported(caplog):
+    async def handle(message):
+        time.sleep(0.3)  # noqa: ASYNC251
+
+    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv:
+        async with (await filled(kv)).consume(handle, timeout=0.1):
+            await until(lambda: "ended after its timeout" in caplog.text)
