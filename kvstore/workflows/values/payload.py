@@ -274,24 +274,26 @@ def _needs_classes(value: object, hint: Any) -> bool:
 
 
 def _loses_details(value: object, hint: Any, data: bytes) -> bool:
-    """Whether `data`, which msgspec has made of the value, may lack a time's zone or fold, or a mapping's order."""
+    """Whether `data`, msgspec's form of the value, may lack a time's zone or fold, or a mapping's order or keys."""
     with suppress(*_ERRORS):
         if hint is not Any and hint is not _UNKNOWN and hints.shape(hint).has_clocks:
             return True
-    return len(data) <= PAYLOAD_BYTES_MAX and bool(_TIMESTAMP.search(data) or _has_ordered_dict(value))
+    return len(data) <= PAYLOAD_BYTES_MAX and bool(_TIMESTAMP.search(data) or _has_unusual_dict(value))
 
 
-def _has_ordered_dict(value: Any) -> bool:
-    """msgspec stores its keys in the order of their insertion, and ignores `move_to_end`."""
+def _has_unusual_dict(value: Any) -> bool:
+    """msgspec ignores an OrderedDict's `move_to_end`, and may store keys of two classes in the same form."""
     if type(value) in hints.SCALARS:
         return False
     if isinstance(value, dict):
+        if isinstance(value, OrderedDict) or len(set(map(type, value))) > 1:
+            return True
         parts: Any = value.values()
     elif isinstance(value, list | tuple):
         parts = value
     else:
         parts = plan_of(type(value)).fields_of(value).values() if hints.is_record(type(value)) else ()
-    return isinstance(value, OrderedDict) or any(map(_has_ordered_dict, parts))
+    return any(map(_has_unusual_dict, parts))
 
 
 def _converts(hint: Any) -> bool:

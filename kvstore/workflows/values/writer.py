@@ -110,7 +110,8 @@ class Writer:
             return self._instead(self._converter.encode(value), place)
         if isinstance(value, dict):
             items = {self._visit(key): self._visit(one) for key, one in value.items()}
-            if len(items) != len(value):
+            mixed = len(set(map(type, items))) > 1  # a date, for example, is stored as a string
+            if len(set(map(msgspec.msgpack.encode, items)) if mixed else items) != len(value):
                 raise ValueError("two keys of a dict have the same stored form")
             return items
         if isinstance(value, _COLLECTIONS) or (kind is deque and self._in_model):
