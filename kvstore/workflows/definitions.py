@@ -7,7 +7,7 @@ import functools
 import inspect
 import linecache
 import zlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
 from types import MethodType
 from typing import (
@@ -279,7 +279,13 @@ class Step(_Definition, Generic[P, R]):
     def __get__(self, instance: Any, owner: Any = None, /) -> Any:
         return self.bound_to(instance, owner)
 
-    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        call = self._call(args, kwargs)
+        if (context := CURRENT.get()) and context.threaded:
+            context.progress.expect_await(self.name, call)
+        return call
+
+    async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         bound, rest = self.bound_to_first(args)
         if (context := CURRENT.get()) and context.attempt and not self.transactional:
             result = bound.function(*rest, **kwargs)

@@ -103,6 +103,11 @@ def thread_left(run: Run, entry: Entry) -> None:
     log.warning(text, entry.name, extra=fields(run.id, run.name, entry.name, entry.attempts))
 
 
+def steps_unawaited(run: Run, entry: Entry, names: Sequence[str]) -> None:
+    text = "plain step %r called the steps %r, which did not run: it cannot await them, so call their `function`"
+    log.error(text, entry.name, names, extra=fields(run.id, run.name, entry.name, entry.attempts))
+
+
 def calls_swapped(run: Run, problem: str) -> None:
     log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
 

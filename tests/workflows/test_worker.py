@@ -371,3 +371,31 @@ async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
         for in_step in (True, False):
             with pytest.raises(RunFailed, match="GeneratorExit"):
                 await runs.result(await runs.start(flow, in_step))
+
+
+@pytest.mark.parametrize(("form", "runs_it"), [("dropped", False), ("returned", True), ("function", True)])
+def test_a_step_that_a_plain_step_calls_in_vain_is_reported(form, runs_it, caplog):
+    @step
+    def audit():
+        audits.append(1)
+
+    @step
+    def outer():
+        call = audit.function() if form == "function" else audit()
+        if form == "returned":
+            return call
+        return dropped.append(call)
+
+    @workflow
+    async def flow():
+        await outer()
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [flow]):
+            await runs.result(await runs.start(flow))
+
+    audits, dropped = [], []
+    simulated(main)()
+    assert (bool(audits), "called the steps ['audit'], which did not run" in caplog.text) == (runs_it, not runs_it)
+    for call in filter(None, dropped):
+        call.close()

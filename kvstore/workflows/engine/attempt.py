@@ -287,6 +287,8 @@ class Attempt:
             progress.end()
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
+        if step.threaded and (unawaited := progress.unawaited_steps()):
+            logs.steps_unawaited(self._journal.run, self._entry, unawaited)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
 
     async def _in_hook(self, work: Awaitable[Any]) -> Any:
