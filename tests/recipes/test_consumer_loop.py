@@ -456,5 +456,6 @@ async def test_a_handler_that_blocks_past_its_timeout_is_reported(caplog):
         time.sleep(0.3)  # noqa: ASYNC251
 
     async with LocalCluster(nodes=1) as cluster, cluster.client() as kv:
-        async with (await filled(kv)).consume(handle, timeout=0.1):
+        queue = await filled(kv)
+        async with queue.consume(handle, timeout=0.1):
             await until(lambda: "ended after its timeout" in caplog.text)

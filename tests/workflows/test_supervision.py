@@ -17,7 +17,7 @@ from kvstore.testing import ProcessCluster, ThreadedCluster
 from kvstore.testing.polling import until
 from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, now, sleep, step, workflow
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.supervision import keeper, watchdog
+from kvstore.workflows.supervision import keeper, supervisor, watchdog
 from kvstore.workflows.supervision.step_threads import StepThreads
 from tests.workflows.simulated import job, metric
 
@@ -399,3 +399,38 @@ async def test_the_command_survives_sys_exit_and_ends_while_its_loop_is_blocked(
         if process.returncode is None:
             process.kill()
         await process.communicate()
+
+
+async def test_the_loop_runs_between_async_steps_that_block_briefly(cluster, monkeypatch):
+    @step
+    async def block():
+        events.append("step")
+        time.sleep(0.05)  # noqa: ASYNC251
+        asyncio.get_running_loop().call_soon(events.append, "loop")
+
+    @workflow
+    async def fan_out():
+        await asyncio.gather(*(block() for _ in range(5)))
+
+    events = []
+    monkeypatch.setattr(supervisor, "ITERATION_PER_TTL", 0.04 / TTL)
+    async with cluster.client() as kv, Worker(kv, [fan_out], lease_ttl=TTL) as worker:
+        await worker.runs.result(await worker.runs.start(fan_out))
+    assert events == ["step", "loop"] * 5
+
+
+async def test_steps_that_block_one_after_another_are_reported(cluster, impatient, caplog):
+    @step
+    async def block():
+        await barrier.wait()
+        if "one after another" not in caplog.text:
+            time.sleep(0.15)  # noqa: ASYNC251
+
+    @workflow
+    async def fan_out():
+        await asyncio.gather(*(block() for _ in range(90)))
+
+    barrier = asyncio.Barrier(90)
+    async with cluster.client(timeout=60) as kv, Worker(kv, [fan_out], lease_ttl=TTL) as worker:
+        await worker.runs.result(await worker.runs.start(fan_out))
+    assert "async steps block the worker's event loop one after another, now 'block'" in caplog.text

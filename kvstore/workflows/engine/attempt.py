@@ -210,6 +210,8 @@ class Attempt:
         return None
 
     async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
+        if not self._step.threaded:
+            await self._supervisor.let_loop_run()
         step, args, kwargs = self._invocation.copy(self._journal.rules)
         on_thread: AbstractContextManager[object] = _NOTHING
         committing = concurrent.futures.Future[None]()  # either the thread's hook starts it, or the loop cancels it

@@ -7,6 +7,7 @@ processes). On a simulated loop nothing is measured, so that a seed always gives
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -24,6 +25,8 @@ from kvstore.workflows.worker_tasks import log
 T = TypeVar("T")
 
 THREADS_MIN = 32  # one run may have many parallel steps
+ITERATION_PER_TTL = 1 / 20  # once an iteration of the loop has taken this long, no further async step begins in it
+PAUSE_SECONDS = 0.02
 CLEANUP_SECONDS = 5.0  # for the hooks and `finally` blocks of a cancelled attempt
 
 
@@ -45,6 +48,8 @@ class Supervisor:
         self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
         self.watchdog = Watchdog(lease_ttl, metrics)
         self._tasks: StepTasks | None = None
+        self._iteration_seconds = lease_ttl * ITERATION_PER_TTL
+        self._iteration_began: float | None = None  # when its first async step did
         self._given_up: dict[asyncio.Task[None], None] = {}
 
     @property
@@ -73,6 +78,16 @@ class Supervisor:
             yield
         finally:
             keeper.close()
+
+    async def let_loop_run(self) -> None:
+        """Call this before an async step. Many that block briefly would together keep the loop from the lease."""
+        while self._iteration_began is not None:
+            if time.monotonic() - self._iteration_began <= self._iteration_seconds:
+                return
+            await asyncio.sleep(PAUSE_SECONDS)
+        if not self._simulated:
+            self._iteration_began = time.monotonic()
+            asyncio.get_running_loop().call_soon(setattr, self, "_iteration_began", None)
 
     def await_cleanup(self, attempt: asyncio.Task[None]) -> None:
         if attempt not in self._given_up:

@@ -12,6 +12,7 @@ Invariant: time in which the process was stopped, or waited for a processor or t
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 import time
@@ -72,7 +73,8 @@ class Suspect:
 class _Stall:
     """One stretch in which the loop stays in the same suspect, or in unknown code."""
 
-    def __init__(self, suspect: Suspect | None, ticks: int) -> None:
+    def __init__(self, suspect: Suspect | None, ticks: int, earlier: float = 0.0) -> None:
+        self.earlier = earlier  # seconds of the stretches just before it, without a break; -inf once reported
         self.suspect = suspect
         self.ticks = ticks
         self.seconds = 0.0
@@ -163,7 +165,11 @@ class Watchdog:
     def _examine(self, interrupter: Interrupter, elapsed: float) -> None:
         suspect, frames = self._find(sys._current_frames().get(interrupter.thread))
         if (stall := self._stall).suspect is not suspect:
-            stall = self._stall = _Stall(suspect, stall.ticks)
+            earlier = -math.inf if stall.problem else stall.earlier + max(stall.seconds, TICK_SECONDS)
+            if earlier >= self._limit and suspect is not None and suspect.step:
+                earlier = -math.inf
+                log.warning("async steps block the worker's event loop one after another, now %r", suspect.step)
+            stall = self._stall = _Stall(suspect, stall.ticks, earlier)
         before, stall.queued = stall.queued, self._queued_seconds()
         stall.debugged = any(_package(frame) in DEBUGGERS for frame in frames)
         if before is None or stall.debugged:
