@@ -108,6 +108,12 @@ def steps_unawaited(run: Run, entry: Entry, names: Sequence[str]) -> None:
     log.error(text, entry.name, names, extra=fields(run.id, run.name, entry.name, entry.attempts))
 
 
+def steps_cut_short(run: Run, names: set[str]) -> None:
+    if names:
+        text = "run %r continued as new, which cancelled its unfinished steps %r: await their tasks first"
+        log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
+
+
 def calls_swapped(run: Run, problem: str) -> None:
     log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
 

@@ -347,3 +347,20 @@ async def test_values_keep_their_codec_and_type_across_generations_and_versions(
     values = [await runs.published("a", name, type=Note) for name in ("workflow", "step")]
     assert values == [Note("secret 1"), Note("secret 2")]
     assert not [item.key async for item in kv.scan(prefix=ROOT) if b"secret" in item.value]
+
+
+@driven
+async def test_a_step_that_the_next_generation_cuts_short_is_reported(driver, caplog):
+    @step
+    async def slow():
+        await asyncio.sleep(3600)
+
+    @workflow
+    async def flow(first=True):
+        if first:
+            task = asyncio.create_task(slow())
+            await asyncio.wait([task], timeout=1)
+            await continue_as_new(False)
+
+    await driver.complete(flow)
+    assert "continued as new, which cancelled its unfinished steps ['slow']" in caplog.text

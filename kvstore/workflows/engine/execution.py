@@ -95,6 +95,7 @@ class Execution:
         self._stopping: dict[Attempt, None] = {}  # given up, but not ended. They keep the run in memory
         self._attempted: deque[tuple[Call, Entry]] = deque()
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
+        self._cut_short: set[str] = set()  # the steps of other branches that were unfinished when the code ended
         self._orphans: list[Entry] = []  # children to cancel
         self._children = transitions.Sequence()
         self._changed = asyncio.Event()
@@ -255,6 +256,8 @@ class Execution:
                 self._permits.withdraw(call, self._ready)
             self._waits.discard(call)
             self._interrupted.discard(call)
+            if replay.returned and call.kind in STEPS:
+                self._cut_short.add(call.name)
             if (running := self._running.pop(call, None)) is not None:
                 running.attempt.give_up(running.task)
                 if self._stops.must_outlast(call, self._ready):
@@ -438,6 +441,7 @@ class Execution:
             return await self._finish(Outcome("cancelled"))
         version = continuation.next_version(self._versions, self._workflow.version, arguments, self._journal.payloads)
         await continuation.continue_run(self._journal, arguments, version, self._replay.unseen_signals())
+        logs.steps_cut_short(self._run, self._cut_short)
         return Result.CONTINUED
 
     async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> Result:
