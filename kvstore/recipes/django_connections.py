@@ -8,6 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import traceback
+from contextlib import suppress
+from types import TracebackType
 from typing import Any
 from weakref import WeakSet
 
@@ -25,15 +28,25 @@ class RecycledConnections:
 
     def __enter__(self) -> None:
         _close_old()
+        self._outer = _in_atomic()  # a test may share its own connection with this thread
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        """Invariant: the thread keeps no open transaction, and work that has left one is no success."""
+        if _in_atomic() - self._outer:
+            traceback.clear_frames(trace)  # a generator that they hold then leaves its block, on this thread
+        for alias in (left := _in_atomic() - self._outer):
+            with suppress(Exception):
+                _database().connections[alias].close()
+            del _database().connections[alias]
         _close_old()
+        if left and error is None:
+            raise _transaction_error("the code has returned inside an `atomic` block, whose writes were rolled back")
 
 
 def refuse_quiet_rollback() -> None:
     """Call this inside a hook, after its work. Django's `atomic` rolls back a broken transaction without raising."""
     if (database := _database()) is not None and any(one.needs_rollback for one in database.connections.all()):
-        raise sys.modules["django.db.transaction"].TransactionManagementError(
+        raise _transaction_error(
             "the step's SQL transaction can only be rolled back. If the step has caught a database error, "
             "put the statement that may fail in an `atomic` block of its own"
         )
@@ -56,6 +69,15 @@ def _database() -> Any:
     return (
         module if hasattr(module, "close_old_connections") and sys.modules["django.conf"].settings.configured else None
     )
+
+
+def _in_atomic() -> set[str]:
+    database = _database()
+    return {one.alias for one in database.connections.all() if one.in_atomic_block} if database else set()
+
+
+def _transaction_error(message: str) -> Any:
+    return sys.modules["django.db.transaction"].TransactionManagementError(message)
 
 
 def _close_old() -> None:

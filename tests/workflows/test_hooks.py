@@ -202,12 +202,29 @@ django.setup()
 
 @step(retries=0)
 def save(savepoint):
+    assert not django.db.connection.savepoint_ids
+    django.db.connection.cursor().execute("select 1")
     with suppress(django.db.IntegrityError), transaction.atomic(savepoint=savepoint):  # `Model.save` makes none
         raise django.db.IntegrityError
 
+def rows():
+    with transaction.atomic():
+        yield
+
+@step(retries=0)
+def leave_open(raises):
+    next(cursor := rows())
+    if raises:
+        raise KeyError
+    transaction.atomic().__enter__()
+
 @workflow
 async def report():
-    await save(True)
+    for raises, expected in ((True, KeyError), (False, transaction.TransactionManagementError)):
+        with suppress(expected):
+            await leave_open(raises)
+            raise AssertionError("the open transaction went unnoticed")
+        await save(True)
     with suppress(transaction.TransactionManagementError):
         await save(False)
         raise AssertionError("the rollback went unnoticed")
@@ -275,7 +292,7 @@ def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_
     subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
-def test_a_step_fails_if_django_would_roll_it_back_in_silence(cluster, tmp_path):
+def test_a_broken_or_open_transaction_of_django_fails_its_own_step_and_no_other(cluster, tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO_ATOMIC, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
