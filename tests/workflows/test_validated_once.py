@@ -918,3 +918,45 @@ def test_an_ordered_dict_keeps_its_order_under_a_plain_hint():
 def test_keys_that_would_merge_are_refused(hint):
     with pytest.raises(PayloadError, match="two keys of a dict have the same stored form"):
         signature(hint).encode_result({date(2027, 1, 1): 1, "2027-01-01": 2})
+
+
+@pytest.mark.parametrize("family", ["dataclass", "model"])
+def test_a_generic_subclass_takes_its_type_arguments_through_its_bases(family):
+    one, other = TypeVar("one"), TypeVar("other")
+    define, root = (dataclass, ()) if family == "dataclass" else (lambda kind: kind, (pydantic.BaseModel,))
+
+    @define
+    class Result(*root, Generic[one, other]):
+        pass
+
+    @define
+    class Fewer(Result[one, Any], Generic[one]):
+        value: one
+
+    @define
+    class Swapped(Result[one, other], Generic[other, one]):
+        value: other
+
+    @define
+    class Unrelated(Result[Any, Any], Generic[one, other]):
+        value: one
+
+    @define
+    class Nested(Result[list[one], other], Generic[one, other]):
+        value: one
+
+    for sent, hint in (
+        (Fewer(value=Decimal(5)), Result[Decimal, str]),
+        (Swapped(value="402"), Result[Decimal, str]),
+        (Unrelated(value="402"), Result[Decimal, str]),
+        (Nested(value=Decimal(5)), Result[list[Decimal], str]),
+    ):
+        for arrived in routes(sent, hint):
+            assert (isinstance(arrived, type(sent)), repr(arrived.value)) == (True, repr(sent.value))
+
+
+def test_a_subclass_of_a_named_tuple_keeps_its_class():
+    base = collections.namedtuple("Outcome", ["text"])
+    failure = type("Failure", (base,), {})
+    for sent in base("a"), failure("a"):
+        assert [(type(one), one) for one in routes(sent, base)] == [(type(sent), sent)] * 4

@@ -219,6 +219,29 @@ def generic_parts(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Any, ...]]:
     return class_of(hint), get_args(hint), getattr(hint, "__parameters__", ())
 
 
+def specialized(own: Any, hint: Any) -> Any:
+    """A subclass of the hint's class, with the type arguments that follow from the hint's."""
+    (base, arguments, _), found = generic_parts(hint), {}
+    pairs = list(zip(_base_arguments(own, base), arguments, strict=False))
+    for pattern, given in pairs:
+        if isinstance(pattern, TypeVar):
+            found[pattern] = given
+        else:
+            pairs += zip(generic_parts(pattern)[1], generic_parts(given)[1], strict=False)
+    parameters = generic_parts(own)[2]
+    return own[tuple(found.get(one, Any) for one in parameters)] if found.keys() & set(parameters) else own
+
+
+def _base_arguments(kind: Any, base: Any) -> tuple[Any, ...]:
+    """What a class passes to one of its generic bases, in terms of its own parameters."""
+    for parent in () if kind is base else vars(kind).get("__orig_bases__", kind.__bases__):
+        origin, arguments, _ = generic_parts(parent)
+        if base in getattr(origin, "__mro__", ()):
+            given = dict(zip(generic_parts(origin)[2], arguments, strict=False))
+            return tuple(_substitute(one, given) for one in _base_arguments(origin, base))
+    return generic_parts(base)[2]
+
+
 @functools.lru_cache(1024)
 def extras(kind: Any) -> Any:
     """The hint of a model's `__pydantic_extra__`, if it has one that can be resolved."""
@@ -335,7 +358,7 @@ def _shape(root: Any) -> Shape:
             native = False
         elif has_fields(kind):
             pending += fields(hint).values()
-            native &= not attrs_aliases(kind)
+            native &= not (attrs_aliases(kind) or (issubclass(kind, tuple) and kind.__subclasses__()))
         elif is_union(hint):
             pending += get_args(hint)
         elif kind in _NEVER_STORED or not (isinstance(kind, type) or _accepted(hint)):

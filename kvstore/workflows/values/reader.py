@@ -155,6 +155,10 @@ class Reader:
         found = self._fields(stored, hint, plan, _NO_NOTE)[0]
         if missing := sorted(getattr(plan.kind, "__required_keys__", set()) - found.keys()):
             raise ValueError(f"Object missing required field `{missing[0]}`")
+        if issubclass(plan.kind, tuple) and note.classes:
+            own = next((one for one in snapshots.subclasses(plan.kind) if one.__name__ == note.classes[0]), plan.kind)
+            if own is not plan.kind:
+                return own._make(plan.kind(**found))
         return plan.kind(**found)
 
     def _construct(self, stored: dict[str, Any], hint: Any, plan: Plan) -> Any:
@@ -175,14 +179,14 @@ class Reader:
 
     def _own_class(self, note: Note, hint: Any) -> Any:
         """An instance of a subclass keeps its class, if this process has that. Type arguments come from the hint."""
-        base, arguments, _ = hints.generic_parts(hint)
+        base = hints.generic_parts(hint)[0]
         name, *bases = (one.partition("[")[0] for one in note.classes or ("",))
         if not note.whole or name == base.__name__ or base.__name__ not in bases:
             return hint
         loaded = [one for one in snapshots.subclasses(base) if one.__name__ == name]
         # The script that started a run is `__main__` there, and a module in the worker.
         if own := min(loaded, key=lambda one: hints.package_of(one) != note.package, default=None):
-            return own[arguments] if arguments and len(arguments) == len(hints.generic_parts(own)[2]) else own
+            return hints.specialized(own, hint)
         if note.overriding and note.overriding in (name, *bases[: bases.index(base.__name__)]):
             raise _LosesFields(f"{name} would lose its own members as a {base.__name__}: import it at module level")
         self.validated = True  # another worker may have loaded it
