@@ -15,9 +15,10 @@ import logging
 import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncContextDecorator, ContextDecorator, suppress
 from dataclasses import dataclass
 from functools import partial
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry
@@ -244,8 +245,8 @@ class _Slots:
                 result = await result
                 while inspect.iscoroutine(result):  # a missing `await` must not acknowledge work that never ran
                     result = await result
-            if inspect.isgenerator(result) or inspect.isasyncgen(result):
-                raise TypeError("the handler returned a generator, whose code has not run")
+            if isinstance(result, GeneratorType | AsyncGeneratorType | ContextDecorator | AsyncContextDecorator):
+                raise TypeError("the handler returned a generator or a context manager, whose code has not run")
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) or is_closing(error, task):
                 raise

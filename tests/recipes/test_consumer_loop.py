@@ -5,7 +5,7 @@ import decimal
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from unittest import TestCase
 
@@ -431,10 +431,19 @@ async def test_a_thread_that_an_async_handler_leaves_behind_is_reported(cluster,
 
 @simulated
 async def test_a_generator_behind_a_lambda_is_not_acknowledged(cluster, kv):
-    queue = await filled(kv, max_attempts=1)
-    async with queue.consume(lambda message: (byte for byte in message.value)):
-        await reach(cluster, queue, QueueCounts(0, 0, 0, 1))
-    assert "returned a generator" in (await queue.dead_letters())[0].error
+    def handle(message):
+        yield
+
+    async def handle_async(message):
+        yield
+
+    handlers = [partial(lambda one, message: one(message), one) for one in (handle, handle_async)]
+    for handler in (*handlers, contextmanager(handle), asynccontextmanager(handle_async)):
+        queue = await filled(kv, max_attempts=1)
+        dead = (await queue.counts()).dead
+        async with queue.consume(handler):
+            await reach(cluster, queue, QueueCounts(0, 0, 0, dead + 1))
+        assert all("returned a generator" in one.error for one in await queue.dead_letters())
 
 
 @simulated
