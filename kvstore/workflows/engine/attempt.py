@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import functools
 import inspect
 import math
 import sys
@@ -90,6 +91,7 @@ class Attempt:
         self._variables = call.variables
         self._span: Any = None
         self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
+        self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
         self._leaving_hook = False  # on the event loop
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
@@ -213,57 +215,30 @@ class Attempt:
         if not self._step.threaded:
             await self._supervisor.let_loop_run()
         step, args, kwargs = self._invocation.copy(self._journal.rules)
-        on_thread: AbstractContextManager[object] = _NOTHING
-        committing = concurrent.futures.Future[None]()  # either the thread's hook starts it, or the loop cancels it
 
         def call() -> Any:
             self._require_wanted()  # another worker may have completed this step, or a hook may have blocked
             with Unforked():
                 return step.function(*first, *args, **kwargs)
 
-        def call_on_thread() -> Any:
-            if not self._thread.set_running_or_notify_cancel():
-                return None
-            try:
-                with RecycledConnections(), on_thread:
-                    result = call()
-                    self._require_wanted(None if on_thread is _NOTHING else result)
-                    if on_thread is not _NOTHING:
-                        refuse_quiet_rollback()
-                    if not (inspect.isawaitable(result) or committing.set_running_or_notify_cancel()):
-                        raise _Withdrawn
-                    return result
-            finally:
-                self._thread.set_result(None)
-
-        async def after_hook(thread: asyncio.Future[Any], timeout: asyncio.Timeout) -> Any:
-            """Invariant: a step whose hook has begun to commit does not time out, which would repeat its work."""
-            try:
-                return await asyncio.shield(thread)
-            except asyncio.CancelledError:
-                if committing.cancel() or not timeout.expired():
-                    raise
-                return await asyncio.wait_for(thread, HOOK_SECONDS)
-            finally:
-                thread.cancel()
-
         start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
         previous, progress, timeout, task = CURRENT.get(), self._progress, None, asyncio.current_task()
         CURRENT.set(self._context)
         try:
             on_loop, on_thread = self._hook()
+            work = functools.partial(self._on_thread, call, on_thread)
             with self._supervisor.watch(self._journal, step.name):
                 async with on_loop:
                     try:
                         # The wait for a thread does not count towards the timeouts.
-                        thread = await start(step.name, call_on_thread, punctual=punctual) if step.threaded else None
+                        thread = await start(step.name, work, punctual=punctual) if step.threaded else None
                         async with asyncio.timeout(limit) as timeout:
                             progress.begin(timeout, step.heartbeat_timeout)
                             with Unforked():
                                 if thread is None:
                                     result = call()
                                 else:
-                                    result = await (thread if on_thread is _NOTHING else after_hook(thread, timeout))
+                                    result = await (thread if on_thread is _NOTHING else self._hooked(thread, timeout))
                                 if inspect.isawaitable(result):
                                     result = await (result if on_thread is _NOTHING else self._in_hook(result))
                         self._require_wanted(None if on_loop is _NOTHING else result)
@@ -292,6 +267,32 @@ class Attempt:
         if step.threaded and (unawaited := progress.unawaited_steps()):
             logs.steps_unawaited(self._journal.run, self._entry, unawaited)
         return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
+
+    def _on_thread(self, call: Callable[[], Any], hook: AbstractContextManager[object]) -> Any:
+        if not self._thread.set_running_or_notify_cancel():
+            return None
+        try:
+            with RecycledConnections(), hook:
+                result = call()
+                self._require_wanted(None if hook is _NOTHING else result)
+                if hook is not _NOTHING:
+                    refuse_quiet_rollback()
+                if not (inspect.isawaitable(result) or self._committing.set_running_or_notify_cancel()):
+                    raise _Withdrawn
+                return result
+        finally:
+            self._thread.set_result(None)
+
+    async def _hooked(self, thread: asyncio.Future[Any], timeout: asyncio.Timeout) -> Any:
+        """Invariant: a step whose plain hook has begun to commit does not time out, which would repeat its work."""
+        try:
+            return await asyncio.shield(thread)
+        except asyncio.CancelledError:
+            if self._committing.cancel() or not timeout.expired():
+                raise
+            return await asyncio.wait_for(thread, HOOK_SECONDS)
+        finally:
+            thread.cancel()
 
     async def _in_hook(self, work: Awaitable[Any]) -> Any:
         """A plain function has returned this, as a decorator of an async one does. Its thread has left the hook."""
