@@ -38,7 +38,7 @@ class Sampler:
                     log.warning("%s has a %s without a type hint, which arrives as a string", self._what, kind.__name__)
 
 
-sampler_for = functools.lru_cache(1024)(Sampler)  # a step may be defined anew in each execution
+sampler_for = functools.lru_cache(1024)(Sampler)  # a step may be redefined in each execution
 
 
 def _find(value: Any, hint: Any) -> type | None:
