@@ -184,10 +184,10 @@ def _rejection(replay: Replay, contents: store.Contents) -> Finding | None:
         hints = [call.hint for call in replay.pending.values() if (call.kind, call.name) == ("signal", signal.name)]
         if signal.id in consumed or signal.error is not None or signal.value is None:
             continue
-        problems = []
+        payloads, problems = replay.payloads.reading(noted=signal.noted), []
         for hint in hints:
             try:
-                replay.payloads.reading(noted=signal.noted).decode(signal.value, hint, f"signal {signal.name!r}")
+                payloads.receive_signal(signal.value, hint, hints, f"signal {signal.name!r}")
             except PayloadError as error:
                 problems.append(str(error))
         if problems and len(problems) == len(hints):

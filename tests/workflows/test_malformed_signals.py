@@ -181,3 +181,86 @@ async def test_a_signal_that_cannot_be_decrypted_pauses_and_is_kept(cluster, kv,
     async with Worker(kv, [order], codec=Xor(1)):
         await runs.retry("kept")
         assert await sender.result("kept") == "ada"
+
+
+@dataclass
+class Refusal:
+    by: str
+    reason: str = ""
+
+
+@dataclass
+class UrgentApproval(Approval):
+    pass
+
+
+@pytest.mark.parametrize("sent", [Refusal("ada"), {"$type": "Refusal", "by": "ada"}])
+@driven
+async def test_a_signal_goes_to_the_parallel_wait_for_its_class(driver, sent):
+    @workflow
+    async def flow():
+        waits = [asyncio.create_task(wait_signal("decided", type=kind)) for kind in (Approval, Refusal)]
+        done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        return type(done.pop().result()).__name__
+
+    run_id = await driver.start(flow)
+    await driver.signal(run_id, "decided", sent)
+    await driver.execute(run_id, flow)
+    assert await driver.result(run_id) == "Refusal"
+    assert await signals(driver, run_id) == [(True, False)]
+
+
+@driven
+async def test_json_that_names_another_class_is_rejected(driver):
+    run_id = await driver.start(order)
+    for name, by in (("Refusal", "bo"), ("Approval", "ada")):
+        await driver.signal(run_id, "approved", {"$type": name, "by": by})
+    await driver.execute(run_id, order)
+    assert await driver.result(run_id) == "ada"
+    assert "was sent as 'Refusal'" in (await queries.describe(driver.kv, run_id)).signals[0].rejected
+
+
+@pytest.mark.parametrize("name", ["UrgentApproval", "NoSuchClass", "Shop.Approval, Shop", 7])
+@driven
+async def test_json_may_name_a_subclass_or_a_class_of_another_language(driver, name):
+    run_id = await driver.start(order)
+    await driver.signal(run_id, "approved", {"$type": name, "by": "ada"})
+    await driver.execute(run_id, order)
+    assert await driver.result(run_id) == "ada"
+
+
+@driven
+async def test_a_senders_own_class_is_read_by_its_fields_with_one_warning(driver, caplog):
+    @dataclass
+    class ApprovalForm:
+        by: str
+
+    for sent in (ApprovalForm("ada"), ApprovalForm("ada"), UrgentApproval("ada")):
+        run_id = await driver.start(order)
+        await driver.signal(run_id, "approved", sent)
+        await driver.execute(run_id, order)
+        assert await driver.result(run_id) == "ada"
+    assert caplog.text.count("wait for their union") == 1
+    assert "sent as 'ApprovalForm', and is read as Approval" in caplog.text
+
+
+@dataclass(frozen=True)
+class Seat:
+    row: int
+
+
+@dataclass
+class Seating:
+    guests: dict[Seat, str]
+
+
+@driven
+async def test_a_signal_may_have_instances_as_keys(driver):
+    @workflow
+    async def flow():
+        return (await wait_signal("seated", type=Seating)).guests[Seat(3)]
+
+    run_id = await driver.start(flow)
+    await driver.signal(run_id, "seated", Seating({Seat(3): "ada"}))
+    await driver.execute(run_id, flow)
+    assert await driver.result(run_id) == "ada"

@@ -125,8 +125,9 @@ class Waits:
         journal = self._journal
         try:
             if journal.rules and signal.value is not None:  # under rules 0, the workflow gets the error
+                rivals = (one.hint for one in self.calls if (one.kind, one.name) == ("signal", call.name))
                 payloads = journal.payloads.reading(noted=signal.noted)
-                received = payloads.receive(signal.value, call.hint, f"signal {call.name!r}")
+                received = payloads.receive_signal(signal.value, call.hint, rivals, f"signal {call.name!r}")
                 entry = replace(entry, validated=received.validated)
         except Exception as error:
             if not isinstance(error, PayloadError) and journal.cancel is None:  # a cancelled run must compensate

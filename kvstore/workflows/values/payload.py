@@ -17,7 +17,7 @@ import reprlib
 import typing
 import zlib
 from collections import OrderedDict, abc
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache
 from types import SimpleNamespace
@@ -30,7 +30,7 @@ from kvstore.runs.limits import PAYLOAD_BYTES_MAX
 from kvstore.runs.views import value_of
 from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
-from kvstore.workflows.values import hints
+from kvstore.workflows.values import hints, signal_classes
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import plan_of
@@ -103,6 +103,16 @@ class Payloads:
             lambda stored: self.read(stored, hint, what),
             lambda value: self.write(value, what, PAYLOAD_BYTES_MAX, hint),
         )
+
+    def receive_signal(self, data: bytes, hint: Any, rivals: Iterable[Any], what: str) -> Received:
+        """As `receive`, for a signal that no wait has consumed yet. See `signal_classes.check`."""
+        received = self.receive(data, hint, what)
+        if hints.is_record(type(received.value)) and hints.shape(hint).records:
+            sent = None
+            with suppress(TypeError, msgspec.DecodeError):  # a dict with instances as keys needs its hint
+                sent = self.load(self.open(data)).value
+            signal_classes.check(sent, hint, rivals, what)
+        return received
 
     def settle(self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes]) -> Received:
         """Invariant: the first execution also gets the rebuilt value.
@@ -386,9 +396,9 @@ class Signature:
         self, arguments: Sequence[Any], keywords: Mapping[str, Any] | None = None, payloads: Payloads = PLAIN
     ) -> bytes:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
-        data = self._write_arguments(arguments, keywords or {}, payloads)
-        bound = self._bind(arguments, keywords or {}).arguments
-        self._inputs.examine(tuple(map(bound.get, self._parameters)), self._all_parameters)
+        bound = self._bind(arguments, keywords or {})
+        data = self._write_arguments(bound.args, bound.kwargs, payloads)
+        self._inputs.examine(tuple(map(bound.arguments.get, self._parameters)), self._all_parameters)
         converts = _converts(self._all_parameters)
         call, validated = self._read_arguments(data, payloads.reading(noted=converts))
         if converts and validated:  # see `_converted`
@@ -406,8 +416,8 @@ class Signature:
         )
 
     def _write_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any], payloads: Payloads) -> bytes:
-        bound = self._bind(arguments, keywords)
-        call = {"args": bound.args, "kwargs": bound.kwargs} if bound.kwargs else bound.args
+        """For the `args` and `kwargs` of a bound call, in which every argument that can be is positional."""
+        call = {"args": arguments, "kwargs": keywords} if keywords else arguments
         return payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
 
     def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[Arguments, bool]:
