@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import decimal
 import inspect
 import logging
 import traceback
@@ -30,7 +29,7 @@ from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
-from kvstore.recipes.tasks import first, has_left_a_thread, is_closing, spawn, stop
+from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, spawn, stop
 
 CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
@@ -232,7 +231,7 @@ class _Slots:
 
     async def _call(self, message: Message) -> BaseException | None:
         """Return the handler's exception. Not even SystemExit may end the client's event loop."""
-        decimal.setcontext(decimal.getcontext().copy())  # it is changed in place, so a copied Context would share it
+        detach_decimal()
         task = asyncio.current_task()
         try:
             result = (

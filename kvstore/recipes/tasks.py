@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import traceback
 from collections.abc import Coroutine
 from typing import Any, TypeVar
@@ -49,6 +50,11 @@ async def while_leased(lease: Lease, work: Coroutine[Any, Any, T]) -> T | None:
         return task.result() if task.done() else None
     finally:
         await stop(task, lost)
+
+
+def detach_decimal() -> None:
+    """`decimal` changes its settings in place, so a copied Context would still share them."""
+    decimal.setcontext(decimal.getcontext().copy())
 
 
 def has_left_a_thread(error: BaseException | None) -> bool:

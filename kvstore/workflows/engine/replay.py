@@ -19,14 +19,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.recipes.tasks import is_closing
+from kvstore.recipes.tasks import detach_decimal, is_closing
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.engine import wait_for
 from kvstore.workflows.engine.scheduler import Scheduler, SignalTask, Unloaded
-from kvstore.workflows.engine.variables import detach_decimal
 from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
 

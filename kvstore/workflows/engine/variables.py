@@ -5,18 +5,14 @@ Invariant: they travel one way. A replay skips the step, so workflow code must n
 
 from __future__ import annotations
 
-import decimal
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context
 from typing import Any, TypeVar
 
+from kvstore.recipes.tasks import detach_decimal
+
 T = TypeVar("T")
-
-
-def detach_decimal() -> None:
-    """`decimal` changes its settings in place, so a copied Context would still share them."""
-    decimal.setcontext(decimal.getcontext().copy())
 
 
 @types.coroutine
