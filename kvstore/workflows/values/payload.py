@@ -161,6 +161,8 @@ class Payloads:
         try:
             data = self._write(value, hint)
         except Exception as error:  # from the converter, too
+            if type(error) in (ValueError, UnicodeEncodeError):  # the value is at fault, and not its type
+                raise PayloadError(f"{what} cannot be stored: {error}") from None
             advice = "a call is missing `await`" if "coroutine" in str(error) else _SUPPORTED
             raise PayloadError(f"{what} cannot be stored: {error}; {advice}") from None
         if len(data) > limit and (size := len(envelope.split(data)[0])) > limit:
