@@ -103,6 +103,16 @@ def thread_left(run: Run, entry: Entry) -> None:
     log.warning(text, entry.name, extra=fields(run.id, run.name, entry.name, entry.attempts))
 
 
+def step_awaited(run: Run, step: str, seconds: float) -> None:
+    text = "run %r has given up step %r, but keeps its slot until that step returns, for %g s at most"
+    log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
+
+
+def step_outlasts(run: Run, step: str, seconds: float) -> None:
+    text = "run %r no longer waits for step %r, which it gave up %g s ago: later steps and runs may overlap it"
+    log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
+
+
 def steps_unawaited(run: Run, entry: Entry, names: Sequence[str]) -> None:
     text = "plain step %r called the steps %r, which did not run: it cannot await them, so call their `function`"
     log.error(text, entry.name, names, extra=fields(run.id, run.name, entry.name, entry.attempts))

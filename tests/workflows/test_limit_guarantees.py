@@ -370,7 +370,7 @@ def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch
     assert events == ["old begins", "old ends", "new begins", "new ends"]
 
 
-def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch):
+def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch, caplog):
     monkeypatch.setattr(execution, "LONG_GRACE_MS", 100)
     release = threading.Event()
 
@@ -388,6 +388,8 @@ def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch):
                 worker.runs.result(worker.runs.start(flow), timeout=60)
         finally:
             release.set()
+    assert "has given up step 'hang', but keeps its slot" in caplog.text
+    assert "no longer waits for step 'hang'" in caplog.text
 
 
 @simulated

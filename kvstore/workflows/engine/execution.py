@@ -261,7 +261,7 @@ class Execution:
             if (running := self._running.pop(call, None)) is not None:
                 running.attempt.give_up(running.task)
                 if self._stops.must_outlast(call, self._ready):
-                    self._await_end(running)
+                    self._await_end(call, running)
             if (entry := journal.entries.get(call.position)) is not None and entry.status == "waiting":
                 entry = replace(entry, status="cancelled", finished_at=journal.now())
                 (self._orphans.append if call.kind == "child" else journal.add)(entry)
@@ -389,15 +389,26 @@ class Execution:
             self._report(entry, began)
         return True
 
-    def _await_end(self, running: _Running) -> None:
+    def _await_end(self, call: Call, running: _Running) -> None:
         def ended() -> None:
             timer.cancel()
+            notice.cancel()
             self._stopping.pop(running.attempt, None)
             self._changed.set()
 
+        def expired() -> None:
+            if self._state is not State.ENDED:
+                logs.step_outlasts(self._run, call.name, seconds)
+            ended()
+
+        def lasts() -> None:
+            if self._state is not State.ENDED and self._stops.exclusive:
+                logs.step_awaited(self._run, call.name, seconds)
+
         seconds = (LONG_GRACE_MS if self._stops.exclusive else THREAD_GRACE_MS) / 1000
         self._stopping[running.attempt] = None
-        timer = self._loop.call_later(seconds, ended)
+        timer = self._loop.call_later(seconds, expired)
+        notice = self._loop.call_later(min(seconds / 2, THREAD_GRACE_MS / 1000), lasts)
         running.task.add_done_callback(lambda _: running.attempt.after_thread(ended, seconds))
 
     async def _attempt(self, call: Call, attempt: Attempt) -> None:
@@ -416,7 +427,7 @@ class Execution:
         finally:
             self._changed.set()
         if self._stops.exclusive and call.request.step.threaded and call in self._running:
-            self._await_end(self._running[call])  # its thread may have timed out
+            self._await_end(call, self._running[call])  # its thread may have timed out
         if entry is not None:
             self._attempted.append((call, entry))
             self._report(entry, began)
