@@ -916,7 +916,7 @@ def test_an_ordered_dict_keeps_its_order_under_a_plain_hint():
 
 @pytest.mark.parametrize("hint", [Any, dict, dict[date | str, int]])
 def test_keys_that_would_merge_are_refused(hint):
-    with pytest.raises(PayloadError, match="two keys of a dict have the same stored form. It returned"):
+    with pytest.raises(PayloadError, match=r"two keys of a dict have the same stored form\. It returned"):
         signature(hint).encode_result({date(2027, 1, 1): 1, "2027-01-01": 2})
 
 

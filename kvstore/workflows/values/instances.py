@@ -218,4 +218,6 @@ def validate(value: Any, hint: Any) -> Any:
         return _validator(hint)(value)
     except sys.modules["pydantic_core"].ValidationError as error:  # its own message would quote the payload
         problems = [f"{one['msg']} - at `{'.'.join(map(str, ('$', *one['loc'])))}`" for one in error.errors()[:5]]
+        if any(one["type"] == "is_instance_of" for one in error.errors()):
+            problems.append("a class under `arbitrary_types_allowed` needs a converter")
         raise ValueError("; ".join(problems)) from None

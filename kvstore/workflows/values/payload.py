@@ -31,10 +31,11 @@ from kvstore.runs.views import value_of
 from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
 from kvstore.workflows.values import hints, signal_classes
+from kvstore.workflows.values.class_changes import Renamed, check_layout
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import plan_of
-from kvstore.workflows.values.reader import Noted, Reader, Renamed, check_layout, unwrap, with_digits, with_typed_keys
+from kvstore.workflows.values.reader import Noted, Reader, unwrap, with_digits, with_typed_keys
 from kvstore.workflows.values.unhinted import sampler_for
 from kvstore.workflows.values.writer import Writer
 

@@ -25,6 +25,7 @@ import msgspec
 
 from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, instances, snapshots
+from kvstore.workflows.values.class_changes import LosesFields, Renamed, check_layout, report_dropped
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import Plan, plan_of
 from kvstore.workflows.values.unstored import Unstored
@@ -45,21 +46,6 @@ def unwrap(node: Any) -> Any:
 
 def _note(node: Any) -> Note:
     return node.note if isinstance(node, Noted) else _NO_NOTE
-
-
-class _LosesFields(ValueError):
-    """Reading the instance by this hint would drop data or behaviour."""
-
-
-class Renamed(_LosesFields):
-    """The class has both lost and gained fields since the instance was stored."""
-
-    def __init__(self, plan: Plan, lost: str, gained: str) -> None:
-        remedy = f', or set `{gained}` in a `mode="before"` model validator' if plan.base_model else ""
-        super().__init__(
-            f"{plan.kind.__name__} has lost the field `{lost}` and gained `{gained}`, which may be its new name. "
-            f"Restore `{lost}`{remedy}"
-        )
 
 
 class Reader:
@@ -150,6 +136,7 @@ class Reader:
             return instances.validate(self._unvalidated(unwrap(node), plan.kind), hint)
         stored = _by_field(node, plan)[0]
         if hints.is_record(plan.kind):
+            _check_layout(node, (plan.kind,))
             self.validated |= hints.is_active(plan.kind)
             return self._construct(stored, hint, plan)
         found = self._fields(stored, hint, plan, _NO_NOTE)[0]
@@ -188,7 +175,7 @@ class Reader:
         if own := min(loaded, key=lambda one: hints.package_of(one) != note.package, default=None):
             return hints.specialized(own, hint)
         if note.overriding and note.overriding in (name, *bases[: bases.index(base.__name__)]):
-            raise _LosesFields(f"{name} would lose its own members as a {base.__name__}: import it at module level")
+            raise LosesFields(f"{name} would lose its own members as a {base.__name__}: import it at module level")
         self.validated = True  # another worker may have loaded it
         return hint
 
@@ -233,6 +220,8 @@ class Reader:
             self.validated = True
             if others and note.whole:
                 _migrate(stored, others, gained, plan)
+        elif others and note.whole and not plan.allows_extras:
+            report_dropped(plan.kind.__name__, next(iter(others)))
         self._enclosing.append(plan)
         try:
             found, unread = self._fields(stored, hint, plan, note)
@@ -295,7 +284,7 @@ class Reader:
                     found[name] = self.read(stored[name], declared)
                 if note.whole and isinstance(found[name], dict) and isinstance(stored[name], Noted):
                     found[name] = plan.own_mapping(name, found[name], stored[name].note)
-            except _LosesFields:
+            except LosesFields:
                 raise
             except Exception as error:  # from the converter and pydantic, too
                 if not (plan.model and note.whole):
@@ -328,7 +317,7 @@ class Reader:
             try:
                 result = self.read(node, member)
             except Exception as error:  # from the user's validators and converter, too
-                if isinstance(error, _LosesFields) and len(members) == 1:
+                if isinstance(error, LosesFields) and len(members) == 1:
                     raise
                 errors.append(str(error) if len(members) == 1 else f"as {_listed([member])}: {error}")
                 continue
@@ -477,7 +466,7 @@ def _expect(value: Any, *kinds: type) -> Any:
 def _strip(node: Any, records: tuple[type, ...] = ()) -> Any:
     if records and isinstance(node, Noted):
         _check_subclass(node, records)
-        _check_renamed(node, records)
+        _check_layout(node, records)
     if isinstance(value := unwrap(node), dict):
         return {_strip(key): _strip(one, records) for key, one in value.items()}
     return type(value)(_strip(one, records) for one in value) if isinstance(value, list | tuple) else value
@@ -492,24 +481,15 @@ def _check_subclass(node: Any, records: tuple[type, ...]) -> None:
         for kind in (one for one in records if one.__name__ in bases):
             plan = plan_of(kind)
             if lost := sorted(map(str, node.value.keys() - {*plan.tag, *plan.keys.values()})):
-                raise _LosesFields(
+                raise LosesFields(
                     f"{own} would lose `{lost[0]}` as a {kind.__name__}: import {own}, or add it to the hint"
                 )
 
 
-def _check_renamed(node: Noted, records: tuple[type, ...]) -> None:
-    """For an instance that msgspec reads."""
-    if node.note.package and isinstance(node.value, dict):
+def _check_layout(node: Any, records: tuple[type, ...]) -> None:
+    """For an instance that is not rebuilt."""
+    if _note(node).package and isinstance(node.value, dict):
         check_layout(node.note.classes[0], [*node.value, *node.note.unset], records)
-
-
-def check_layout(name: str, keys: abc.Collection[Any], records: tuple[type, ...]) -> None:
-    """Raises Renamed if the class of this name has both lost and gained fields since it had these keys."""
-    if len(own := [one for one in records if one.__name__ == name]) == 1:
-        plan = plan_of(own[0])
-        lost = [key for key in keys if key not in (*plan.keys, *plan.keys.values(), *plan.tag)]
-        if lost and (gained := [field for field, key in plan.keys.items() if key not in keys and field not in keys]):
-            raise Renamed(plan, lost[0], gained[0])
 
 
 def _is_instance(note: Note, kind: Any) -> bool:
