@@ -345,7 +345,8 @@ def _reading(what: str, hint: Any) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # from validators and the converter, too
-        problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {error}"
+        reason = error if isinstance(error, _ERRORS) else f"{type(error).__name__}: {error}"
+        problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {reason}"
         if isinstance(error, Renamed) and (run := _calling_run()) is not None:
             run.refuse(f"{problem}. Then retry the run")  # it must not fall back on the data that was sent
         raise PayloadError(problem) from None
