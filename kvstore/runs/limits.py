@@ -21,3 +21,4 @@ STEP_CONCURRENCY_MAX = 1_000  # each attempt reads the slots
 RATE_LIMIT_STARTS_MAX = 1_000_000
 DELAY_SECONDS_MAX = 10 * 365 * 86_400
 TIME_MAX = 10**14 - 1  # in the year 5138
+CRASHES_MAX = 6  # of owners in a row, without a journal write. The run is then paused

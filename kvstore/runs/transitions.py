@@ -20,6 +20,7 @@ from kvstore.operations import Compare, Condition, Delete, Found, Item, Put, Txn
 from kvstore.runs import envelope
 from kvstore.runs.gates import move_ticket
 from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import CRASHES_MAX
 from kvstore.runs.records import FINISHED, Failure, Message, Owner, Parent, Run, Status, decode, encode
 from kvstore.runs.rules import RULES
 
@@ -226,5 +227,8 @@ def wake(target: Stored, now: int, *, paused: bool = False) -> Plan:
     if run.status == "running":
         then.append(Put(0, keys.held(run.worker), b""))
     elif run.status == "waiting" or (run.status == "paused" and paused):
-        then += move(run, with_status(run, "pending", now, due_at=now))
+        # Only a retry says that the cause is gone. Otherwise a run that has stopped its workers gets one more.
+        harmful = run.error is not None and run.error.type in ("WorkerCrashed", "RunStuck")
+        crashes = CRASHES_MAX - 1 if harmful else run.crashes
+        then += move(run, with_status(run, "pending", now, due_at=now, crashes=crashes))
     return Plan([target.unchanged()], then)

@@ -124,6 +124,11 @@ def steps_cut_short(run: Run, names: set[str]) -> None:
         log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
 
 
+def steps_not_repeated(run: Run, names: set[str]) -> None:
+    text = "run %r stops without repeating its steps %r, which may have ended its workers: they may have had an effect"
+    log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
+
+
 def calls_swapped(run: Run, problem: str) -> None:
     log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
 

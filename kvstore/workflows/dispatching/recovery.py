@@ -14,13 +14,13 @@ from kvstore.recipes.retrier import Retrier
 from kvstore.runs import transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
+from kvstore.runs.limits import CRASHES_MAX
 from kvstore.runs.records import Failure, Run
 from kvstore.runs.store import find, scan
 from kvstore.workflows import logs
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import now_ms
 
-CRASHES_MAX = 6  # in a row, without a journal write
 CRASHES_WITHOUT_DELAY = 2
 BATCH_RUNS = 64
 JITTER_MS = 200
@@ -100,7 +100,7 @@ class Recovery:
         if crashes >= CRASHES_MAX:
             message = (
                 f"{crashes} workers in a row died or lost their lease while this run made no progress: look for a step "
-                "that ends the process or blocks the event loop, then retry the run"
+                "that ends the process or blocks the event loop, then retry the run. A cancellation skips that step"
             )
             return transitions.with_status(run, "paused", now, crashes=0, error=Failure("WorkerCrashed", message))
         # Random delays separate the run that causes the crashes from those that only shared its worker.

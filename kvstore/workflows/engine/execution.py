@@ -187,7 +187,11 @@ class Execution:
             for retry in [call for call in self._waits.calls if call.kind in STEPS and self._waits.end_of(call, now)]:
                 self._waits.discard(retry)
                 self._ready[retry] = None
-            self._interrupted = {call for call in self._ready if not call.request.step.transactional}
+            interrupted = {call for call in self._ready if not call.request.step.transactional}
+            if not self._stops.skips_interrupted_steps:
+                self._interrupted = interrupted
+            elif interrupted:
+                logs.steps_not_repeated(self._run, {call.name for call in interrupted})
         self._advance()
 
     def _advance(self) -> None:

@@ -20,6 +20,7 @@ from kvstore.workflows.engine.replay import Call, Replay
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
 THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
 LONG_GRACE_MS = 300_000  # for cancelled children, and for abandoned threads that hold a slot
+SUSPECT_CRASHES = 3  # in a row. The steps that they have interrupted may be their cause
 
 
 class Stop(NamedTuple):
@@ -55,6 +56,11 @@ class Stops:
         if (deadline := self.deadline) is not None and deadline <= journal.now():
             return Stop(deadline, "timeout")
         return None
+
+    @property
+    def skips_interrupted_steps(self) -> bool:
+        """Such steps usually run again before a stop. One that ends its workers would keep the run from ever ending."""
+        return self._journal.run.crashes >= SUSPECT_CRASHES and self.due() is not None
 
     def take(self, running: Iterable[Call], *, busy: bool) -> Stop | None:
         """The stop to deliver now. `busy` is whether steps are running, or must run again first."""
