@@ -103,3 +103,15 @@ def test_an_arbitrary_class_in_a_model_is_refused_with_the_remedy():
 
     with pytest.raises(PayloadError, match="needs a converter"):
         payload.decode(payload.encode(Item(sku=Sku("x"))), Item)
+
+
+def test_the_unset_fields_of_a_senders_own_model_stay_unset():
+    def patch(name):
+        address = pydantic.create_model(f"{name}Address", city=(str, ""), street=(str, ""))
+        return address, pydantic.create_model(name, name=(str, ""), email=(str | None, None), homes=(list[address], []))
+
+    (address, request), (_, own) = patch("Request"), patch("Update")
+    sent = request(name="Bo", homes=[address(city="Oslo")])
+    received = payload.PLAIN.receive(payload.encode(sent), own, "the update")
+    for one in (received.value, payload.decode(received.validated, own)):
+        assert (type(one), one.model_dump(exclude_unset=True)) == (own, {"name": "Bo", "homes": [{"city": "Oslo"}]})

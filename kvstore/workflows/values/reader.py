@@ -133,7 +133,8 @@ class Reader:
                 with suppress(Exception):
                     return self._rebuild(node, hint, plan)
             self.validated = True
-            return instances.validate(self._unvalidated(unwrap(node), plan.kind), hint)
+            _keep_unset(node, model := instances.validate(self._unvalidated(unwrap(node), plan.kind), hint))
+            return model
         stored = _by_field(node, plan)[0]
         if hints.is_record(plan.kind):
             _check_layout(node, (plan.kind,))
@@ -337,6 +338,21 @@ class Reader:
                 return min((result for _, result in best), key=functools.partial(_changes, node))
             raise ValueError(f"it fits each of {_listed([one for one, _ in best])}: name one in the key `{TYPE_KEY}`")
         return best[0][1]
+
+
+def _keep_unset(node: Any, result: Any) -> None:
+    """A field that the sender's own model has not set stays unset, so that a partial update does not erase it."""
+    value = unwrap(node)
+    if hints.is_record(type(result)):
+        plan = plan_of(type(result))
+        if plan.base_model and _note(node).whole:
+            result.__pydantic_fields_set__.difference_update(node.note.unset)
+        with suppress(TypeError, ValueError):  # a validator has made it from data of another form
+            for name, one in _by_field(node, plan)[0].items():
+                _keep_unset(one, getattr(result, name, None))
+    elif isinstance(value, dict | list) and isinstance(result, dict | list | tuple) and len(value) == len(result):
+        for pair in zip(*(one.values() if isinstance(one, dict) else one for one in (value, result)), strict=True):
+            _keep_unset(*pair)
 
 
 def _changes(node: Any, result: Any) -> int:
