@@ -30,7 +30,7 @@ from kvstore.runs.limits import PAYLOAD_BYTES_MAX
 from kvstore.runs.views import value_of
 from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
-from kvstore.workflows.values import hints, signal_classes
+from kvstore.workflows.values import hints, pins, signal_classes
 from kvstore.workflows.values.class_changes import Renamed, check_layout
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
@@ -103,6 +103,7 @@ class Payloads:
             self.open(data),
             lambda stored: self.read(stored, hint, what),
             lambda value: self.write(value, what, PAYLOAD_BYTES_MAX, hint),
+            what,
         )
 
     def receive_signal(self, data: bytes, hint: Any, rivals: Iterable[Any], what: str) -> Received:
@@ -115,18 +116,22 @@ class Payloads:
             signal_classes.check(sent, hint, rivals, what)
         return received
 
-    def settle(self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes]) -> Received:
-        """Invariant: the first execution also gets the rebuilt value.
-
-        An outcome that cannot be stored or rebuilt is validated again at each replay, from the data that was sent.
-        """
+    def settle(
+        self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes], what: str
+    ) -> Received:
+        """Invariant: the first execution also gets the rebuilt value. For one that cannot be rebuilt, see pins."""
+        if data.startswith(pins.PINNED):
+            sent, pinned = pins.unpack(data)
+            return Received(pins.restore(read(sent)[0], pinned))
         value, validated = read(data)
-        if validated and self.rules:
-            with suppress(PayloadError):
-                rebuilt, again = read(stored := write(value))
-                if not again:
-                    return Received(rebuilt, self.seal(stored))
-        return Received(value)
+        if not (validated and self.rules):
+            return Received(value)
+        with suppress(PayloadError):
+            rebuilt, again = read(stored := write(value))
+            if not again:
+                return Received(rebuilt, self.seal(stored))
+        stored = pins.pack(data, value, what)
+        return Received(value, stored and self.seal(stored))
 
     def show(self, data: bytes | None) -> Any:
         """For a view, which must not fail because of one payload."""
@@ -417,6 +422,7 @@ class Signature:
             envelope.from_input(payloads.open(data)),
             lambda stored: self._read_arguments(stored, payloads),
             lambda call: self._write_arguments(call[0], call[1], payloads),
+            self._input,
         )
 
     def _write_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any], payloads: Payloads) -> bytes:
