@@ -8,6 +8,7 @@ Invariant: `stop` takes no lock and does not wait, so a finalizer can call it on
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
@@ -21,6 +22,8 @@ T = TypeVar("T")
 
 FORK_CHECK_SECONDS = 0.5
 SHUTTING_DOWN = "the interpreter is shutting down: make the call earlier, for example in an atexit handler"
+
+log = logging.getLogger(__name__)
 
 
 class LoopThread:
@@ -135,10 +138,24 @@ class LoopThread:
 
         self.ident = thread_id()
         try:
-            asyncio.run(hold())
+            _run_past_exits(hold())
         except BaseException as error:
             self._error = error
         finally:
             self._stopping = self._ended = True
             for signal in self._waiters.copy():
                 self._wake(signal)
+
+
+def _run_past_exits(work: Coroutine[Any, Any, None]) -> None:
+    """As `asyncio.run`, which stops if any task raises SystemExit. On this thread that would not end the process, but
+    leave it with a dead client. Whoever awaits that task still gets its exception."""
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        main = loop.create_task(work)
+        while not main.done():
+            try:
+                loop.run_until_complete(main)
+            except (SystemExit, KeyboardInterrupt) as error:
+                log.warning("code on the client's thread raised %r, which does not end the process", error)
+        main.result()

@@ -29,7 +29,7 @@ from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
-from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, spawn, stop
+from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, is_ctrl_c, spawn, stop
 
 CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
@@ -247,7 +247,7 @@ class _Slots:
             if isinstance(result, GeneratorType | AsyncGeneratorType | ContextDecorator | AsyncContextDecorator):
                 raise TypeError("the handler returned a generator or a context manager, whose code has not run")
         except BaseException as error:
-            if isinstance(error, KeyboardInterrupt) or is_closing(error, task):
+            if is_ctrl_c(error) or is_closing(error, task):
                 raise
             if has_left_a_thread(error):
                 self._warn(message, "was interrupted, but its call of asyncio.to_thread runs on: use a plain handler")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import decimal
+import signal
+import threading
 import traceback
 from collections.abc import Coroutine
 from typing import Any, TypeVar
@@ -62,6 +64,15 @@ def has_left_a_thread(error: BaseException | None) -> bool:
     cause = error.__cause__ if isinstance(error, TimeoutError) else error
     frames = traceback.walk_tb(cause.__traceback__) if isinstance(cause, asyncio.CancelledError) else ()
     return any(frame.f_code is _TO_THREAD for frame, _ in frames)
+
+
+def is_ctrl_c(error: BaseException) -> bool:
+    """Whether the exception may come from the terminal. One that user code raised must not stop the loop."""
+    return (
+        isinstance(error, KeyboardInterrupt)
+        and threading.current_thread() is threading.main_thread()
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    )
 
 
 def is_closing(error: BaseException, task: asyncio.Task[Any] | None) -> bool:

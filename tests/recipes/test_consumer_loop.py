@@ -468,3 +468,24 @@ async def test_a_handler_that_blocks_past_its_timeout_is_reported(caplog):
         queue = await filled(kv)
         async with queue.consume(handle, timeout=0.1):
             await until(lambda: "ended after its timeout" in caplog.text)
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_an_exit_in_a_handlers_task_fails_only_its_message(error):
+    handled = []
+
+    async def work(message):
+        if message.value == b"fatal":
+            raise error
+        handled.append(message.value)
+
+    async def handle(message):
+        await asyncio.gather(work(message))
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv:
+        queue = Queue(kv, "q", max_attempts=1)
+        for value in ("fatal", "next"):
+            queue.enqueue(value)
+        with queue.consume(handle):
+            eventually(lambda: queue.counts() == QueueCounts(0, 0, 0, 1))
+        assert (handled, [one.error for one in queue.dead_letters()]) == ([b"next"], [error.__name__])

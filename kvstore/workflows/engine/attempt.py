@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
-from kvstore.recipes.tasks import has_left_a_thread, is_closing, spawn
+from kvstore.recipes.tasks import has_left_a_thread, is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Plan
@@ -30,7 +30,6 @@ from kvstore.workflows.engine.replay import Call
 from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
-from kvstore.workflows.supervision.interrupts import is_ctrl_c
 from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
 from kvstore.workflows.values import failures
 

@@ -26,15 +26,6 @@ class Interrupted(Unloaded):
         super().__init__("the code blocked the worker's event loop")
 
 
-def is_ctrl_c(error: BaseException) -> bool:
-    """Whether the exception may come from the terminal. One that user code raised must not stop the loop."""
-    return (
-        isinstance(error, KeyboardInterrupt)
-        and threading.current_thread() is threading.main_thread()
-        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    )
-
-
 class Interrupter:
     """Create and `close` it on the thread to interrupt. `applies` confirms that the code is still running."""
 

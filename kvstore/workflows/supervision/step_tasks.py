@@ -11,10 +11,11 @@ import inspect
 from collections.abc import Coroutine
 from typing import Any
 
+from kvstore.recipes.tasks import is_ctrl_c
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.engine.heartbeats import AttemptProgress
 from kvstore.workflows.engine.journal import Journal
-from kvstore.workflows.supervision.interrupts import Interrupted, is_ctrl_c
+from kvstore.workflows.supervision.interrupts import Interrupted
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
 
 

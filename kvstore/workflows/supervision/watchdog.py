@@ -20,13 +20,14 @@ import traceback
 from pathlib import Path
 from types import FrameType
 
+from kvstore.recipes.tasks import is_ctrl_c
 from kvstore.runs.records import Failure
 from kvstore.workflows import logs
 from kvstore.workflows.engine.journal import Journal, Lost
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision import quarantine
-from kvstore.workflows.supervision.interrupts import Interrupter, is_ctrl_c
+from kvstore.workflows.supervision.interrupts import Interrupter
 from kvstore.workflows.supervision.keeper import Keeper
 from kvstore.workflows.supervision.step_threads import LagProbe
 from kvstore.workflows.worker_tasks import log
