@@ -30,7 +30,7 @@ from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import STEP_CONCURRENCY_MAX, TIME_MAX
 from kvstore.runs.records import Entry, Run
-from kvstore.workflows import methods, testing
+from kvstore.workflows import logs, methods, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.engine.replay import Replay, running
@@ -221,6 +221,9 @@ class Workflow(_Definition, Generic[P, R]):
         replay.signature = self.signature
         payloads = replay.payloads.reading(noted=replay.run.noted)
         args, kwargs = replay.receive_input(arguments, lambda data: self.signature.receive_arguments(data, payloads))
+        # Storing a default instead would expose a settings object, and keep it from changing.
+        for parameter in self.signature.unstable_defaults(args, kwargs):
+            logs.default_unstored(self.name, parameter)
         return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
 
 

@@ -7,6 +7,7 @@ Invariant: messages quote ids, names and error texts, so that no formatter lets 
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections.abc import MutableMapping, Sequence
 from typing import Any
@@ -127,6 +128,12 @@ def steps_cut_short(run: Run, names: set[str]) -> None:
 def steps_not_repeated(run: Run, names: set[str]) -> None:
     text = "run %r stops without repeating its steps %r, which may have ended its workers: they may have had an effect"
     log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
+
+
+@functools.lru_cache(1024)  # once
+def default_unstored(workflow: str, parameter: str) -> None:
+    text = "workflow %r uses the default of %r, which is not stored, so a replay may get another value: pass it instead"
+    log.warning(text, workflow, parameter)
 
 
 def calls_swapped(run: Run, problem: str) -> None:

@@ -98,3 +98,19 @@ def test_the_values_of_a_dict_stay_with_their_keys():
     first = payload.PLAIN.receive(payload.encode({"part": str(2**70)}), Tokens, "the order")
     keys.reverse()
     assert payload.PLAIN.receive(first.validated, Tokens, "the order").value.tokens == first.value.tokens
+
+
+@pytest.mark.parametrize(
+    ("default", "varies"), [(Base(), True), (Line(), True), ([], True), (uuid4(), True), (5, False), (None, False)]
+)
+@driven
+async def test_a_default_that_may_vary_is_reported_once(driver, caplog, default, varies):
+    @workflow(name=f"flow-{uuid4().hex}")
+    async def flow(value=default):
+        await sleep(60)
+        return value is default
+
+    assert await driver.complete(flow, "given") is False
+    assert "not stored" not in caplog.text
+    assert await driver.complete(flow) is True
+    assert caplog.text.count("uses the default of 'value', which is not stored") == varies

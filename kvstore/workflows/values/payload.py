@@ -425,6 +425,13 @@ class Signature:
             self._input,
         )
 
+    def unstable_defaults(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> list[str]:
+        """The omitted parameters whose defaults may differ between processes, or change within one."""
+        if not self._unstable:
+            return []
+        given = self._bind(arguments, keywords).arguments
+        return [name for name in self._unstable if name not in given]
+
     def _write_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any], payloads: Payloads) -> bytes:
         """For the `args` and `kwargs` of a bound call, in which every argument that can be is positional."""
         call = {"args": arguments, "kwargs": keywords} if keywords else arguments
@@ -509,6 +516,10 @@ class Signature:
             hint = self._resolve(parameter.annotation)
             found[name] = typing.Optional[hint] if parameter.default is None else hint  # noqa: UP045
         return found
+
+    @cached_property
+    def _unstable(self) -> list[str]:
+        return [name for name, one in self._signature.parameters.items() if hints.may_vary(one.default)]
 
     @cached_property
     def _all_parameters(self) -> Any:
