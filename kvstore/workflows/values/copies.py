@@ -11,6 +11,7 @@ import copy
 import dataclasses
 import datetime
 import enum
+import functools
 import gc
 import inspect
 import io
@@ -18,7 +19,7 @@ import logging
 import types
 import zlib
 from collections import ChainMap, UserDict, UserList, deque
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from pathlib import PurePath
@@ -90,6 +91,12 @@ def _is_resource(kind: type) -> bool:
     return any(package_of(one) in _RESOURCE_PACKAGES for one in kind.__mro__)
 
 
+@functools.lru_cache(1024)  # once
+def _warn_of_iterator(kind: str) -> None:
+    text = "a step's arguments hold a %s, which cannot be copied, so a retry or later step finds it spent: use a list"
+    logging.getLogger("kvstore.workflows").warning(text, kind)
+
+
 def _parts(value: Any) -> list[Any]:
     if issubclass(type(value), msgspec.Struct):  # it may be hidden from the garbage collector
         return [getattr(value, name, None) for name in value.__struct_fields__]
@@ -119,7 +126,7 @@ class _Copier:
             elif hasattr(kind, "__deepcopy__") or _is_row_state(kind) or not self._holds_resource(value):
                 self._leaves[id(value)] = value
             else:
-                self._memo[id(value)] = value
+                self._share(value)
         # `deepcopy` would call the constructor of a struct, and so its `__post_init__`.
         structs = [
             one for one in self._found.values() if isinstance(one, msgspec.Struct) and hasattr(one, "__post_init__")
@@ -134,8 +141,13 @@ class _Copier:
             # Share only the innermost parts that cannot be copied.
             for part in (*self._leaves.values(), *reversed(self._found.values())):
                 if not self._try(part):
-                    self._memo[id(part)] = part
+                    self._share(part)
         return self._memo.get(id(value), value)
+
+    def _share(self, value: Any) -> None:
+        self._memo[id(value)] = value
+        if issubclass(kind := type(value), Iterator | AsyncIterator) and not hasattr(kind, "__enter__"):
+            _warn_of_iterator(kind.__name__)
 
     def _try(self, value: Any) -> bool:
         size = len(self._memo)

@@ -278,7 +278,7 @@ def is_plain(value: Any) -> bool:
 
 def may_vary(value: Any) -> bool:
     """Whether a module that makes this value may make another next time, or its code may change it."""
-    kind = type(value)
+    kind: Any = type(value)
     if is_record(kind):
         return is_active(kind) or kind.__hash__ is None
     return kind in (list, dict, set, UUID, datetime, date)
