@@ -13,7 +13,7 @@ import inspect
 import logging
 import traceback
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AsyncContextDecorator, ContextDecorator, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -239,11 +239,13 @@ class _Slots:
             )
             if inspect.iscoroutine(result) and message.handling.abandoned:  # nothing would cancel it any more
                 result.close()
-            elif inspect.isawaitable(result):  # also from a lambda or a plain decorator
+                return None
+            if inspect.isawaitable(result):  # also from a lambda or a plain decorator
                 message.handling.threaded = False
                 result = await result
-                while inspect.iscoroutine(result):  # a missing `await` must not acknowledge work that never ran
-                    result = await result
+            # A missing `await` must not acknowledge work that has not ended.
+            while inspect.iscoroutine(result) or isinstance(result, asyncio.Future | Future):
+                result = await (asyncio.wrap_future(result) if isinstance(result, Future) else result)
             if isinstance(result, GeneratorType | AsyncGeneratorType | ContextDecorator | AsyncContextDecorator):
                 raise TypeError("the handler returned a generator or a context manager, whose code has not run")
         except BaseException as error:

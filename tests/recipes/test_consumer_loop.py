@@ -5,6 +5,7 @@ import decimal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from unittest import TestCase
@@ -489,3 +490,19 @@ def test_an_exit_in_a_handlers_task_fails_only_its_message(error):
         with queue.consume(handle):
             eventually(lambda: queue.counts() == QueueCounts(0, 0, 0, 1))
         assert (handled, [one.error for one in queue.dead_letters()]) == ([b"next"], [error.__name__])
+
+
+@pytest.mark.parametrize("plain", [True, False])
+def test_a_future_that_a_handler_returns_decides_its_message(plain):
+    def work():
+        raise LookupError("no such order")
+
+    async def handle(message):
+        return asyncio.get_running_loop().run_in_executor(pool, work)
+
+    with ThreadedCluster(1) as cluster, cluster.sync_client() as kv, ThreadPoolExecutor(1) as pool:
+        queue = Queue(kv, "q", max_attempts=1)
+        queue.enqueue("a")
+        with queue.consume((lambda message: pool.submit(work)) if plain else handle):
+            eventually(lambda: queue.counts() == QueueCounts(0, 0, 0, 1))
+        assert "no such order" in queue.dead_letters()[0].error
