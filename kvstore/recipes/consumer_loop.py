@@ -127,6 +127,8 @@ class _Slots:
             try:
                 await asyncio.wait([*self._tasks, undone], timeout=CLEANUP_SECONDS)
             finally:
+                for message in self._busy.values():
+                    self._warn(message, "is left claimed at shutdown, and returns after its visibility timeout")
                 if self._threads is not None:
                     self._threads.shutdown(wait=False, cancel_futures=True)
                 await stop(*self._tasks, *self._left_behind.values(), undone)

@@ -506,3 +506,18 @@ def test_a_future_that_a_handler_returns_decides_its_message(plain):
         with queue.consume((lambda message: pool.submit(work)) if plain else handle):
             eventually(lambda: queue.counts() == QueueCounts(0, 0, 0, 1))
         assert "no such order" in queue.dead_letters()[0].error
+
+
+@simulated
+async def test_a_message_that_stays_claimed_at_shutdown_is_reported(cluster, kv):
+    async def handle(message):
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(100)
+
+    queue = await filled(kv)
+    with TestCase().assertLogs("kvstore.recipes.queue", "WARNING") as logged:
+        async with queue.consume(handle, shutdown_timeout=1):
+            await reach(cluster, queue, QueueCounts(0, 0, 1, 0))
+    assert "is left claimed at shutdown" in "".join(logged.output)
