@@ -114,3 +114,15 @@ async def test_a_default_that_may_vary_is_reported_once(driver, caplog, default,
     assert "not stored" not in caplog.text
     assert await driver.complete(flow) is True
     assert caplog.text.count("uses the default of 'value', which is not stored") == varies
+
+
+def test_a_replay_leaves_a_shared_container_alone():
+    rates = {"EUR": [1]}
+
+    class Priced(Huge):
+        prices: dict[str, list[int]] = pydantic.Field(default_factory=lambda: rates)
+
+    first = payload.PLAIN.receive(payload.encode({"part": str(2**70)}), Priced, "the order")
+    rates["EUR"][0] = 2
+    assert payload.PLAIN.receive(first.validated, Priced, "the order").value.prices == {"EUR": [1]}
+    assert rates == {"EUR": [2]}

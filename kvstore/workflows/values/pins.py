@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import functools
 import logging
+import operator
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
@@ -60,13 +61,13 @@ def restore(value: Any, pins: Any) -> Any:
     if isinstance(pins, dict) and hints.is_record(kind):
         pinned = {name: restore(one, pins[name]) for name, one in _parts(value).items() if name in pins}
         return plan_of(kind).fill(value, pinned)
-    # Containers change in place, since an attribute may be the same object as a field.
+    # A container is replaced and not changed, since a default factory may return one that the application shares.
     if isinstance(pins, dict) and kind is dict:
-        value.update({key: restore(one, pins.get(repr(key))) for key, one in value.items()})
+        items = {key: restore(one, pins.get(repr(key))) for key, one in value.items()}
+        return value if all(map(operator.is_, items.values(), value.values())) else items
     if isinstance(pins, list) and kind in (list, tuple) and len(pins) == len(value):
-        if kind is tuple:
-            return tuple(map(restore, value, pins))
-        value[:] = list(map(restore, value, pins))
+        parts = kind(map(restore, value, pins))
+        return value if all(map(operator.is_, parts, value)) else parts
     if isinstance(pins, bytes) and pins != _pins(value):
         name, stored = msgpack.decode(pins, type=tuple[str, msgspec.Raw])
         with suppress(msgspec.ValidationError, TypeError):
