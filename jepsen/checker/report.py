@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
 
-import orjson
+import msgspec
 
 from jepsen.checker.counterexample import Counterexample, states_of
 from jepsen.checker.history import NEVER, History, Operation, Outcome
@@ -53,7 +53,13 @@ def page(history: History, verdict: Verdict, examples: Sequence[Counterexample],
 
 def embedded(data: object) -> str:
     """JSON that is safe in a <script>: it cannot close the element or open a comment."""
-    return orjson.dumps(data).decode().replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
+    return (
+        msgspec.json.encode(data)
+        .decode()
+        .replace("<", "\\u003c")
+        .replace("\u2028", "\\u2028")
+        .replace("\u2029", "\\u2029")
+    )
 
 
 def _asset(name: str) -> str:

@@ -8,7 +8,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 
 import click
-import orjson
+import msgspec
 
 from jepsen.bugs import BUGS, hints
 from jepsen.bugs.patch import StalePatch
@@ -75,7 +75,7 @@ def bugs(
     found = len(good) + len(confirmed)
     valid = found == len(only)
     report = {"valid": valid, "bugs": len(only), "found": found, "seconds": round(time.monotonic() - began, 3)}
-    click.echo(orjson.dumps(report))
+    click.echo(msgspec.json.encode(report))
     context.exit(EXIT_CODES[valid])
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
-import orjson
+import msgspec
 
 from jepsen.checker import counterexample, formats, linearizability, list_append, report, set_check
 from jepsen.checker.counterexample import Counterexample
@@ -72,7 +72,7 @@ def check(
     if html is not None:
         report.write(html, history, found.verdict, found.examples, title=file.name)
         click.echo(f"report: {html}")
-    click.echo(orjson.dumps(found.verdict.summary()))
+    click.echo(msgspec.json.encode(found.verdict.summary()))
     context.exit(EXIT_CODES[found.verdict.valid])
 
 

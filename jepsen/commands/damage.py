@@ -12,7 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 import click
-import orjson
+import msgspec
 import uvloop
 
 import kvstore
@@ -95,7 +95,7 @@ def damage(
     if failed:
         click.echo(f"logs and files are in {folder}/round-N; to repeat a plan: --seed {seed} --first N --count 1")
     seconds = round(time.monotonic() - began, 1)
-    click.echo(orjson.dumps({"valid": not failed, "rounds": count, "failed": failed, "seconds": seconds}))
+    click.echo(msgspec.json.encode({"valid": not failed, "rounds": count, "failed": failed, "seconds": seconds}))
     context.exit(EXIT_CODES[not failed])
 
 

@@ -12,7 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 import click
-import orjson
+import msgspec
 import uvloop
 
 from jepsen.commands.options import EXIT_CODES, Names, fault_help, permanent_option
@@ -142,7 +142,7 @@ def run(
         context.exit(EXIT_INTERRUPTED if isinstance(end, KeyboardInterrupt) else EXIT_TERMINATED)
     _explain(outcome)
     click.echo(f"report: {folder / INDEX_FILE}")
-    click.echo(orjson.dumps(outcome.summary(time.monotonic() - began)))
+    click.echo(msgspec.json.encode(outcome.summary(time.monotonic() - began)))
     context.exit(EXIT_CODES[outcome.valid])
 
 
@@ -151,7 +151,7 @@ def _left_by(folder: Path | None) -> list[str]:
     if folder is None:
         return []
     try:
-        return list(orjson.loads((folder / VERDICT_FILE).read_bytes())["never_struck"])
+        return list(msgspec.json.decode((folder / VERDICT_FILE).read_bytes())["never_struck"])
     except (OSError, ValueError, KeyError) as error:
         raise click.UsageError(f"{folder} does not contain a finished run: {error!r}") from None
 

@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 import click
-import orjson
+import msgspec
 
 from jepsen.commands.options import EXIT_CODES, Names, fault_help, permanent_option
 from jepsen.processors import pool, processors
@@ -122,7 +122,7 @@ def simulate(
         "ops": total.operations,
         "seconds": round(spent, 3),
     }
-    click.echo(orjson.dumps(report))
+    click.echo(msgspec.json.encode(report))
     context.exit(EXIT_CODES[valid])
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 
 from jepsen.damage.blocks import Kind
 from jepsen.damage.cluster import NAMES, Program, SupervisedCluster
@@ -76,7 +76,7 @@ class Campaign:
                     tasks.create_task(self._work(series))
         finally:
             self.results.sort(key=lambda result: result.number)
-            (self._options.out / RESULTS_FILE).write_bytes(orjson.dumps(self.document(), option=orjson.OPT_INDENT_2))
+            (self._options.out / RESULTS_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(self.document())))
 
     async def _work(self, series: Iterator[deque[int]]) -> None:
         for numbers in series:
@@ -142,7 +142,7 @@ class Campaign:
                 os.truncate(path, FILE_BYTES_MAX)
         shutil.copytree(folder, kept, ignore=shutil.ignore_patterns(*left_out))
         document = {"seed": self._options.seed, "node": victim, **_document(result)}
-        (kept / "round.json").write_bytes(orjson.dumps(document, option=orjson.OPT_INDENT_2))
+        (kept / "round.json").write_bytes(msgspec.json.format(msgspec.json.encode(document)))
 
     def document(self) -> dict[str, Any]:
         return {

@@ -1,4 +1,4 @@
-"""Plots latency, throughput and faults. Needs matplotlib (`pip install 'kvstore[bench]'`)."""
+"""Plots latency, throughput and faults. Needs matplotlib."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from jepsen.checker.history import Annotation, Operation, Outcome
 
 NS = 1_000_000_000
-LACKING = "plots skipped: matplotlib is not installed (pip install 'kvstore[bench]')"
+LACKING = "plots skipped: matplotlib is not installed (pip install matplotlib)"
 COLOURS = {Outcome.OK: "#2f5bea", Outcome.FAILED: "#98a1b0", Outcome.UNKNOWN: "#d0731c"}
 WORDS = {Outcome.OK: "answered", Outcome.FAILED: "refused", Outcome.UNKNOWN: "unknown"}
 FAMILIES = (

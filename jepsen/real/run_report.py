@@ -10,7 +10,7 @@ from html import escape
 from importlib import resources
 from pathlib import Path
 
-import orjson
+import msgspec
 
 from jepsen.checker import report
 from jepsen.checker.history import History
@@ -27,7 +27,7 @@ WORDS = {True: "valid", False: "invalid", None: "unknown"}
 
 def write(options: Options, outcome: Outcome, histories: Mapping[str, History]) -> None:
     folder = options.out
-    (folder / VERDICT_FILE).write_bytes(orjson.dumps(outcome.document(options), option=orjson.OPT_INDENT_2))
+    (folder / VERDICT_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(outcome.document(options))))
     for name, history in histories.items():
         judgement = outcome.judgements[name]
         if judgement.verdict is not None:

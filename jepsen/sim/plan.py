@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-import orjson
+import msgspec
 
 from jepsen.faults import permanent
 from jepsen.sim import swarm
@@ -150,7 +150,7 @@ class Plan:
 
     def encode(self, **more: object) -> bytes:
         """Encode as JSON. `decode` ignores the extra fields in `more`."""
-        return orjson.dumps(
+        compact = msgspec.json.encode(
             {
                 "simulation": FORMAT,
                 **more,
@@ -159,15 +159,15 @@ class Plan:
                 "strikes": [_fields(one) for one in self.strikes],
                 "steps": [_fields(one) for one in self.steps],
                 "finals": [_fields(one) for one in self.finals],
-            },
-            option=orjson.OPT_INDENT_2,
+            }
         )
+        return msgspec.json.format(compact)
 
     @classmethod
     def decode(cls, data: bytes) -> Plan:
         """Raises ValueError."""
         try:
-            read = orjson.loads(data)
+            read = msgspec.json.decode(data)
             if read["simulation"] != FORMAT:
                 raise ValueError(f"simulation format {read['simulation']}, not {FORMAT}")
             return cls(
@@ -177,7 +177,7 @@ class Plan:
                 steps=tuple(Step(*one) for one in read["steps"]),
                 finals=tuple(Step(*one) for one in read["finals"]),
             )
-        except (KeyError, TypeError, orjson.JSONDecodeError) as error:
+        except (KeyError, TypeError, RecursionError, msgspec.DecodeError) as error:
             raise ValueError(f"not a simulation plan: {error!r}") from error
 
 

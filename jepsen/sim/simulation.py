@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-import orjson
+import msgspec
 from aiohttp import web_app
 
 from jepsen.checker.formats import jsonl
@@ -363,12 +363,12 @@ class Simulation:
         attack, http, active = Attack(cluster), KeepAliveClient(cluster.network), list[tuple[Fault, Injection]]()
 
         async def ask(name: str, path: str, *, method: str, body: object, seconds: float) -> tuple[int, Any]:
-            address, data = cluster.machines[name].address, b"" if body is None else orjson.dumps(body)
+            address, data = cluster.machines[name].address, b"" if body is None else msgspec.json.encode(body)
             try:
                 status, _, answer = await http.exchange(address, method, path, data, headers={}, seconds=seconds)
             except (ConnectionError, TimeoutError):
                 return 0, None
-            return status, orjson.loads(answer)
+            return status, msgspec.json.decode(answer)
 
         async def inject(position: int, name: str) -> object:
             injection = injections[position]

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, results
@@ -100,7 +100,7 @@ class Bystanders(OverRest):
         return await call()
 
     async def _administer(self, method: str, path: str, body: object) -> None:
-        await self._insist(lambda: self.send(method, path, body=orjson.dumps(body), headers=_JSON))
+        await self._insist(lambda: self.send(method, path, body=msgspec.json.encode(body), headers=_JSON))
 
     async def _open(self, keyspace: str) -> Client:
         client = await self.exits.enter_async_context(self.connect(keyspace=keyspace))
@@ -109,7 +109,7 @@ class Bystanders(OverRest):
 
     async def _split(self, client: Client, key: str) -> None:
         shard = max((one for one in await client.routes() if one.start <= key.encode()), key=lambda one: one.start)
-        await self.send("POST", f"/v1/shards/{shard.id}/split", body=orjson.dumps({"at": key}), headers=_JSON)
+        await self.send("POST", f"/v1/shards/{shard.id}/split", body=msgspec.json.encode({"at": key}), headers=_JSON)
 
     async def _start_holders(self, keyspace: str, count: int) -> None:
         client = await self._insist(partial(self._open, keyspace))

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import orjson
+import msgspec
 
 from jepsen.checker import set_check
 from jepsen.checker.history import History
@@ -57,8 +57,8 @@ class Growing(Workload):
         """The new value, once it is written on the value that it was made from. Raises KVError."""
         key = f"{self.name}/{op.key}"
         record = await client.get_record(key)
-        new = change(None if record is None else orjson.loads(record.value))
-        data = orjson.dumps(new)
+        new = change(None if record is None else msgspec.json.decode(record.value))
+        data = msgspec.json.encode(new)
         try:
             if record is None:
                 await client.cas(key, data, absent=True)
@@ -70,7 +70,7 @@ class Growing(Workload):
 
     async def value(self, client: Client, op: Op) -> Any:
         data = await client.get(f"{self.name}/{op.key}")
-        return None if data is None else orjson.loads(data)
+        return None if data is None else msgspec.json.decode(data)
 
 
 class Set(Growing):

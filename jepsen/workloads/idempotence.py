@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Iterator, Sequence
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import History, Operation, Outcome
 from jepsen.workloads.base import Complaint, Judgement
@@ -53,7 +53,7 @@ class Idempotence(OverRest):
             answer = await self.send_to(node, "PUT", path, b"1", {"Idempotency-Key": f"put-{number}"})
         except KVError:
             return None
-        return int(orjson.loads(answer.body)["revision"])
+        return int(msgspec.json.decode(answer.body)["revision"])
 
     def final(self) -> Sequence[Op]:
         return [Op("read", folder) for folder in range(FOLDERS)]

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import History
 from jepsen.workloads.base import Complaint, Workload, results
@@ -38,14 +38,14 @@ class Observer:
     async def _observe(self, watch: Watch) -> None:
         try:
             async for event in watch:
-                self._events.append((event.key.decode(), event.version, orjson.loads(event.value or b"null")))
+                self._events.append((event.key.decode(), event.version, msgspec.json.decode(event.value or b"null")))
         except KVError as error:
             self._error = error.code.name
 
     async def drain(self, client: Client) -> list[Any]:
         """Wait for the watch to reach the current records. The checker reports those that it does not reach."""
         items = client.scan(prefix=self._prefix)
-        records = [(item.key.decode(), item.version, orjson.loads(item.value)) async for item in items]
+        records = [(item.key.decode(), item.version, msgspec.json.decode(item.value)) async for item in items]
         deadline = self._workload.clock() + DRAIN_SECONDS_MAX
         while self._error is None and self._workload.clock() < deadline:
             reached = {key: version for key, version, _ in self._events}

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import History, Operation
 from jepsen.workloads.base import Complaint, results
@@ -67,7 +67,9 @@ class Probes:
         self._polls = results(history, "ready")
 
     def complaints(self) -> Iterator[Complaint]:
-        faults = "; ".join(f"{fault} on {node} {orjson.dumps(what).decode()}" for fault, node, what in self._faults)
+        faults = "; ".join(
+            f"{fault} on {node} {msgspec.json.encode(what).decode()}" for fault, node, what in self._faults
+        )
         checks = self._unobserved, self._unserved, self._unready, self._unfit, self._lost_leases, self._stuck_work
         for one in (one for check in checks for one in check()):
             yield Complaint(f"{one.text}. Permanent faults: {faults or 'none'}", one.operations)

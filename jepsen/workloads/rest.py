@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import aiohttp
-import orjson
+import msgspec
 
 from jepsen.workloads.base import Workload
 from kvstore.base.errors import ERRORS, Code, Conflict, KVError, Timeout, Unavailable
@@ -113,7 +113,7 @@ def accepted(answer: Answered) -> Answered:
 
 def _refusal(answer: Answered) -> KVError:
     try:
-        found = orjson.loads(answer.body)
+        found = msgspec.json.decode(answer.body)
         code, definite = Code[found["code"]], found["outcome"] == "failed"
     except (ValueError, KeyError, TypeError):
         return Timeout(f"status {answer.status} without a problem document")

@@ -10,7 +10,7 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-import orjson
+import msgspec
 
 from jepsen.checker import list_append
 from jepsen.checker.history import History
@@ -92,7 +92,7 @@ async def commit_batch(client: Client, steps: list[Step], before: dict[str, Foun
     batch = client.batch()
     for key, values in added.items():
         found = before[key]
-        data = orjson.dumps([*elements(found), *values])
+        data = msgspec.json.encode([*elements(found), *values])
         if found is None:
             batch.cas(key, data, absent=True)
         else:
@@ -132,7 +132,7 @@ async def _read(client: Client, keys: Sequence[str]) -> dict[str, Found | None]:
 
 
 def elements(found: object) -> list[Any]:
-    return list(orjson.loads(found.value)) if isinstance(found, Found) else []
+    return list(msgspec.json.decode(found.value)) if isinstance(found, Found) else []
 
 
 def list_name(group: str, number: int) -> str:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, NotDone
@@ -77,7 +77,9 @@ class TxnAppend(CrossShard):
         if steps[0][0] == "r":
             return [["r", step[1], elements(found)] for step, found in zip(steps, records, strict=True)]
         (_, key, value), found = steps[0], records[0]
-        await client.cas(key, orjson.dumps([*elements(found), value]), revision=found.mod_revision if found else 0)
+        await client.cas(
+            key, msgspec.json.encode([*elements(found), value]), revision=found.mod_revision if found else 0
+        )
         return steps
 
     def judge(self, history: History) -> Judgement:
@@ -91,8 +93,8 @@ class TxnAppend(CrossShard):
 async def _run_steps(steps: list[Step], txn: Transaction) -> list[Step]:
     done = []
     for f, key, value in steps:
-        current = orjson.loads(await txn.get(key) or b"[]")
+        current = msgspec.json.decode(await txn.get(key) or b"[]")
         if f == "append":
-            txn.put(key, orjson.dumps([*current, value]))
+            txn.put(key, msgspec.json.encode([*current, value]))
         done.append([f, key, value if f == "append" else current])
     return done

@@ -20,6 +20,8 @@ def open_store(url: str, *, s3_endpoint: str | None = None, s3_instance_role: bo
     try:
         from kvstore.backup.s3 import S3Store
     except ModuleNotFoundError as error:
-        raise StoreError(f"S3 needs the module {error.name}: pip install 'kvstore[s3]'") from None
+        from kvstore.base.extras import install_advice
+
+        raise StoreError(f"S3 needs the module {error.name}: {install_advice('s3')}") from None
     bucket, _, prefix = found[2].partition("/")
     return S3Store(bucket, prefix, endpoint=s3_endpoint, instance_role=s3_instance_role)

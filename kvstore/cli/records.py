@@ -15,7 +15,6 @@ import re
 from typing import Any
 
 import msgspec
-import orjson
 
 from kvstore.base.limits import TTL_MS_MAX
 
@@ -130,7 +129,7 @@ def encode_line(key: bytes, value: bytes, ttl_ms: int = 0) -> bytes:
         fields = field("key", key) | field("value", value)
     if ttl_ms:
         fields["ttl_ms"] = ttl_ms
-    return orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE)
+    return msgspec.json.encode(fields) + b"\n"
 
 
 def record(key: bytes, found: Any, *, value: bool = True) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
-import orjson
+import msgspec
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -35,9 +35,11 @@ def print_json(value: Any) -> None:
 
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
     try:
-        data = orjson.dumps(value, default=str, option=(orjson.OPT_INDENT_2 if pretty else 0) | orjson.OPT_NON_STR_KEYS)
-    except orjson.JSONEncodeError:  # a file name that is not UTF-8
+        data = msgspec.json.encode(value, enc_hook=str)
+    except (TypeError, UnicodeEncodeError):  # a key of None, or a file name that is not UTF-8
         return json.dumps(value, default=str).encode()
+    if pretty:
+        data = msgspec.json.format(data)
     return _CONTROLS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), data)
 
 

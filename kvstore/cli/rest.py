@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Self
 
 import aiohttp
-import orjson
+import msgspec
 
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -163,8 +163,8 @@ class Rest:
         """Send a mutating request. Raises CommandFailed, with an unknown outcome if the response is lost."""
         assert self._session is not None, "use it as a context manager"
         try:
-            data = None if body is None else orjson.dumps(body)
-        except orjson.JSONEncodeError as error:
+            data = None if body is None else msgspec.json.encode(body)
+        except UnicodeEncodeError as error:
             raise CommandFailed("INVALID", f"bad argument: {error}", exit_code=failure.USAGE) from None
         problem: CommandFailed | None = None
         errors: list[BaseException] = []
@@ -203,8 +203,8 @@ def is_unavailable(failed: CommandFailed) -> bool:
 async def read_answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
     data = await response.read()
     try:
-        content = orjson.loads(data) if data else None
-    except orjson.JSONDecodeError:
+        content = msgspec.json.decode(data) if data else None
+    except (ValueError, RecursionError):
         if response.status < 400 and response.url.path.startswith("/v1/"):
             raise CommandFailed(
                 "BAD_RESPONSE",

@@ -298,7 +298,9 @@ class Node:
         try:
             from kvstore.node.etcd import NodeEtcd
         except ImportError as error:
-            raise StartRefused(f"--etcd-listen needs the etcd extra: pip install 'kvstore[etcd]' ({error})") from None
+            from kvstore.base.extras import install_advice
+
+            raise StartRefused(f"--etcd-listen needs the etcd extra ({error}): {install_advice('etcd')}") from None
         self.etcd = NodeEtcd(self.config, self.metrics, self.exits)
 
     async def _serve(

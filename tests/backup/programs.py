@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-import orjson
+import msgspec
 
 MAIN = "from kvstore.cli.main import kvctl; kvctl(prog_name='kvctl')"
 SECONDS_MAX = 60.0
@@ -35,7 +35,7 @@ async def kvctl(endpoints: Sequence[str], *arguments: str) -> Any:
     """The JSON that it answers; it must succeed."""
     code, out, err = await end_of(await start(endpoints, *arguments, "-o", "json"))
     assert code == 0, (arguments, err)
-    return orjson.loads(out)
+    return msgspec.json.decode(out)
 
 
 async def kvctl_fails(endpoints: Sequence[str], *arguments: str) -> str:

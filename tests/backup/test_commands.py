@@ -8,7 +8,7 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
@@ -35,7 +35,7 @@ def test_verify(tmp_path: Path) -> None:
         ("-o", "json", "backup", "verify", str(tmp_path)),
         ("backup", "verify", str(tmp_path), "-o", "json"),
     ):
-        answer = orjson.loads(run(*arguments).stdout)
+        answer = msgspec.json.decode(run(*arguments).stdout)
         assert (answer["sound"], answer["problems"], answer["pieces"], answer["records"]) == (True, [], 2, 7)
 
 
@@ -47,7 +47,7 @@ def test_verify_names_what_is_wrong(tmp_path: Path) -> None:
     assert result.stdout.splitlines() == ["piece-000002.kvb: it ends inside a frame"]
     assert "DAMAGED" in result.stderr
     assert "(1 problem): piece-000002.kvb" in result.stderr
-    answer = orjson.loads(run("backup", "verify", str(tmp_path), "-o", "json").stdout)
+    answer = msgspec.json.decode(run("backup", "verify", str(tmp_path), "-o", "json").stdout)
     assert (answer["sound"], answer["problems"]) == (False, ["piece-000002.kvb: it ends inside a frame"])
     for path in (tmp_path / "nothing", tmp_path / "piece-000001.kvb"):
         assert run("backup", "verify", str(path)).exit_code == 1

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
@@ -60,7 +60,7 @@ class Kvctl:
 
     def json(self, *arguments: str, stdin: bytes = b"") -> Any:
         """The JSON on stdout, which must be all that is there."""
-        return orjson.loads(self(*arguments, "-o", "json", stdin=stdin).stdout_bytes)
+        return msgspec.json.decode(self(*arguments, "-o", "json", stdin=stdin).stdout_bytes)
 
     def error(self, *arguments: str, exit_code: int) -> str:
         """The one line on stderr; nothing is on stdout."""

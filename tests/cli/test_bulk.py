@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.base.errors import KVError, Overloaded, Timeout, TooLarge
@@ -233,7 +233,7 @@ def test_a_line_without_an_end_does_not_fill_the_memory() -> None:
 
 def test_failures_in_json_carry_the_line(ctl: Kvctl) -> None:
     failed = ctl("import", "-", "-o", "json", stdin=b'{"key": "a", "value": "1"}\nbad\n', exit_code=1)
-    told = orjson.loads(failed.stderr)
+    told = msgspec.json.decode(failed.stderr)
     assert (told["error"], told["line"], told["imported"], told["next_line"]) == ("BAD_INPUT", 2, 1, 2)
 
 
@@ -286,7 +286,7 @@ def test_a_later_record_replaces_a_ttl_or_a_lease(ctl):
         rows = b"key,value,ttl_ms\nkept,1,90000\nleased,1,90000\ntimed,1,\nkept,2,\nleased,2,\ntimed,2,900000\n"
         ctl("import", "-", stdin=rows)
         kv.revoke_lease(lease)
-    records = [orjson.loads(line) for line in ctl("export", "-").stdout.splitlines()]
+    records = [msgspec.json.decode(line) for line in ctl("export", "-").stdout.splitlines()]
     found = [(one["key"], one["value"], round(one.get("ttl_ms", 0) / 900_000)) for one in records]
     assert found == [("kept", "2", 0), ("leased", "2", 0), ("timed", "2", 1)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import orjson
+import msgspec
 
 from kvstore.base.shards import keyspace_prefix
 from kvstore.storage.protocol import Record
@@ -27,7 +27,7 @@ async def diverge_a_follower(cluster: LocalCluster) -> str:
 
 
 def findings(ctl: Kvctl) -> list[str]:
-    found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout)
+    found = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=None).stdout)
     return [one["why"] for one in found if one["check"] == "inconsistent"]
 
 
@@ -43,6 +43,6 @@ def test_a_diverged_replica_is_reported_and_rebuilt() -> None:
         assert name in why
         on_loop(cluster, settled)
         assert not findings(ctl)
-        reports = orjson.loads(ctl("check", "99", "2", "-o", "json", exit_code=1).stdout)
+        reports = msgspec.json.decode(ctl("check", "99", "2", "-o", "json", exit_code=1).stdout)
         assert [report["status"] for report in reports] == ["incomplete", "consistent"]
         assert "no shard 99" in reports[0]["error"]

@@ -70,14 +70,14 @@ def test_cas_conditions(ctl: Kvctl) -> None:
 
 
 def test_a_conflict_in_json_carries_the_current_record(ctl: Kvctl) -> None:
-    import orjson
+    import msgspec
 
     ctl("put", "a", "1")
-    failure = orjson.loads(ctl.error("cas", "a", "2", "--absent", "-o", "json", exit_code=4))
+    failure = msgspec.json.decode(ctl.error("cas", "a", "2", "--absent", "-o", "json", exit_code=4))
     assert failure["error"] == "CONFLICT"
     assert failure["unknown_outcome"] is False
     assert (failure["current"]["key"], failure["current"]["value"]) == ("a", "1")
-    missing = orjson.loads(ctl.error("-o", "json", "cas", "b", "2", "--expect", "1", exit_code=4))
+    missing = msgspec.json.decode(ctl.error("-o", "json", "cas", "b", "2", "--expect", "1", exit_code=4))
     assert missing["current"] is None
 
 

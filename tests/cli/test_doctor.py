@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 from rich.console import Console
 
@@ -55,7 +55,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
 def send(observed: Observed, event: str, body: Any) -> None:
     import msgspec
 
-    observed.take(event, orjson.loads(msgspec.json.encode(body)))
+    observed.take(event, msgspec.json.decode(msgspec.json.encode(body)))
 
 
 SETTINGS = {"replication_factor": 3, "dead_after_seconds": 300.0, "rebalance": True}
@@ -324,7 +324,7 @@ OF_THE_PAST = ("stall", "fsync", "slow_requests", "node_slow", "leader_changes")
 
 def wrong_but_disks(ctl: Kvctl) -> list[str]:
     """The doctor's problems, except those that this machine's disk or load may cause."""
-    found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
+    found = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     return [one["check"] for one in found if one["level"] != REMARK and one["check"] not in ("disk", *OF_THE_PAST)]
 
 

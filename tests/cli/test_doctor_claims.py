@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.admin.replacement import ReplacementAdmin
@@ -127,7 +127,7 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
             patch.setattr(ReplacementAdmin, "_judge", not_yet)
             starting = asyncio.create_task(cluster.start("n3"))
             await until(lambda: asked)
-            found = orjson.loads((await asyncio.to_thread(ctl, "doctor", "-o", "json", exit_code=1)).stdout)
+            found = msgspec.json.decode((await asyncio.to_thread(ctl, "doctor", "-o", "json", exit_code=1)).stdout)
             commands = (["status"], ["members"], ["top", "--once"])
             tables = [(await asyncio.to_thread(ctl, *command)).stdout for command in commands]
         await starting
@@ -199,7 +199,7 @@ async def test_members_and_top_show_the_reasons_of_a_node_that_is_no_peer(monkey
         await until(lambda: sick.environment.health.record.reasons)
         cluster.nodes["n1"].host.environment.health.peers.clear()
         members = (await asyncio.to_thread(ctl, "members")).output
-        listed = orjson.loads((await asyncio.to_thread(ctl, "members", "-o", "json")).stdout)
+        listed = msgspec.json.decode((await asyncio.to_thread(ctl, "members", "-o", "json")).stdout)
         top = (await asyncio.to_thread(ctl, "top", "--once")).stdout
     assert [one["ailments"] for one in listed] == [[], ["clock"]]
     assert "alive, clock" in members
@@ -239,6 +239,6 @@ def test_check_covers_new_shards_and_reports_unknown_ones(monkeypatch):
         on_loop(cluster, settled)
         monkeypatch.setattr(check, "_check", split_afterwards)
         monkeypatch.setattr(NodeStatus, "_incomplete_keyspaces", lambda _: ["lost"])
-        reports = orjson.loads(ctl("check", "-o", "json", exit_code=1).stdout)
+        reports = msgspec.json.decode(ctl("check", "-o", "json", exit_code=1).stdout)
     assert len({one["shard"] for one in reports[:-1]}) == 3
     assert (reports[-1]["shard"], reports[-1]["status"]) == (None, "incomplete")

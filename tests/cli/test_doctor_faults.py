@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 import kvstore.node
@@ -42,7 +42,7 @@ def own() -> Iterator[ThreadedCluster]:
 
 def found(ctl: Kvctl) -> dict[str, str]:
     """What is wrong, by check."""
-    said = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
+    said = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     assert all(one["why"] and one["next"] for one in said)
     return {one["check"]: one["what"] for one in said if one["level"] != "remark" and one["check"] not in OF_THE_PAST}
 

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.cli.server import logs
@@ -41,7 +41,7 @@ def test_level_node_logger_and_fields_are_on_the_line(sink: Sink) -> None:
     log.warning("became %s", "leader", extra={"shard": 2, "term": 3, "key": b"\xff", "names": {"a": 1}})
     (line,) = sink.lines()
     if isinstance(sink.handler.formatter, logs.JsonFormatter):
-        parsed: dict[str, Any] = orjson.loads(line)
+        parsed: dict[str, Any] = msgspec.json.decode(line)
         assert parsed.pop("time").endswith("Z")
         assert parsed == {
             "level": "warning", "node": "n1", "logger": "kvstore.replica.host", "message": "became leader",
@@ -78,7 +78,7 @@ def test_a_traceback_stays_with_its_line(sink: Sink) -> None:
     assert "it failed" in first
     if isinstance(sink.handler.formatter, logs.JsonFormatter):
         assert others == []
-        assert "ValueError: deep" in orjson.loads(first)["exception"]
+        assert "ValueError: deep" in msgspec.json.decode(first)["exception"]
     else:
         assert all(line.startswith("    ") for line in others)
         assert others[-1].endswith("ValueError: deep")
@@ -99,5 +99,5 @@ def test_fields_never_overwrite_the_standard_ones(sink: Sink) -> None:
     log.info("hello", extra={"node": "n9", "level": "none"})
     (line,) = sink.lines()
     if isinstance(sink.handler.formatter, logs.JsonFormatter):
-        assert orjson.loads(line)["node"] == "n1"
-        assert orjson.loads(line)["level"] == "info"
+        assert msgspec.json.decode(line)["node"] == "n1"
+        assert msgspec.json.decode(line)["level"] == "info"

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.cli.rest import Rest
@@ -27,7 +27,7 @@ def closed_addresses(monkeypatch):
 
 
 def findings(ctl, check, *options):
-    found = orjson.loads(ctl("doctor", "-o", "json", *options, exit_code=None).stdout)
+    found = msgspec.json.decode(ctl("doctor", "-o", "json", *options, exit_code=None).stdout)
     return [f"{one['what']} ({one['why']})" for one in found if one["check"] == check]
 
 

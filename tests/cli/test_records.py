@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import orjson
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,7 +25,7 @@ def test_text_stays_readable(key: str, value: str) -> None:
         line = encode_line(key.encode(), value.encode())
     except UnicodeEncodeError:
         return  # a lone surrogate is no UTF-8: there are no such bytes
-    assert orjson.loads(line) == {"key": key, "value": value}
+    assert msgspec.json.decode(line) == {"key": key, "value": value}
 
 
 def test_each_field_chooses_its_own_form() -> None:

@@ -10,7 +10,7 @@ import signal
 import tempfile
 import time
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.base.errors import Compacted, Overloaded, Timeout, Unavailable
@@ -184,7 +184,7 @@ def test_keys_that_change_after_the_preview_are_reported_and_skipped(keyspace, m
     kv.put_many({f"a/{name}": "bad" for name in ("overwrite", "overwrite2", "delete", "delete2", "delete3")})
     theirs = {b"a/%b" % name: b"bad" for name in (b"revive", b"overwrite", b"delete", b"same", b"unseen")}
     before_writing(monkeypatch, lambda: (kv.put_many(theirs), kv.delete("a/delete3")))
-    done = orjson.loads(space.rewind(to, "--yes", "-o", "json", exit_code=4).stdout)
+    done = msgspec.json.decode(space.rewind(to, "--yes", "-o", "json", exit_code=4).stdout)
     assert sorted(one["key"] for one in done["skipped"]) == ["a/delete", "a/overwrite", "a/revive"]
     assert [done[name] for name in ("revived", "overwritten", "deleted", "gone", "changed")] == [1, 1, 1, 1, 3]
     assert contents(kv) == theirs | {b"a/revive2": b"old", b"a/overwrite2": b"old"}
@@ -441,5 +441,5 @@ def test_an_interruption_prints_the_absolute_time(keyspace, monkeypatch):
         await asyncio.Event().wait()
 
     monkeypatch.setattr(Client, "cas", interrupted)
-    error = orjson.loads(space.rewind(to, "--yes", "-o", "json", exit_code=130).stderr.splitlines()[-1])
+    error = msgspec.json.decode(space.rewind(to, "--yes", "-o", "json", exit_code=130).stderr.splitlines()[-1])
     assert (error["to"], error["unknown_outcome"]) == (to, True)

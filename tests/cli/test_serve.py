@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.base.errors import StartRefused
@@ -149,7 +149,7 @@ def test_log_lines_in_json(tmp_path: Path) -> None:
     with running("--name", "n1", "--data", str(tmp_path / "d"), "--log-format", "json") as (process, _):
         process.terminate()
         _, err = process.communicate(timeout=WAIT_SECONDS)
-    lines = [orjson.loads(line) for line in err.splitlines()]
+    lines = [msgspec.json.decode(line) for line in err.splitlines()]
     assert all(line["node"] == "n1" and line["level"] and line["message"] for line in lines)
     serving = next(line for line in lines if line["message"] == "serving")
     assert serving["address"].startswith("127.0.0.1:")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.admin.node_admin import NodeAdmin
@@ -30,7 +30,7 @@ def test_a_leader_that_misses_the_poll(monkeypatch):
         assert (row["answers"], row["slow"], row["clock_ms"]) == (True, True, None)
         assert {shard["state"] for shard in top["shards"]} == {"well"}
         assert [slow, "slow"] in [line.split()[1:3] for line in ctl("top", "--once").stdout.splitlines()]
-        found = orjson.loads(ctl("doctor", "-o", "json", exit_code=1).stdout)
+        found = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=1).stdout)
         checks = {one["check"] for one in found}
         assert "node_slow" in checks
         assert not checks & {"node_down", "under_replicated", "clock"}

@@ -3,7 +3,7 @@
 import re
 import time
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.base.clock import SystemClock
@@ -61,7 +61,7 @@ def set_clocks(monkeypatch):
 
 
 def reported(ctl):
-    found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
+    found = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     return [one["what"] for one in found if one["check"] == "store_time"]
 
 
@@ -102,7 +102,7 @@ def test_one_command_corrects_the_time(set_clocks, sign, words):
         with cluster.sync_client() as kv:
             assert (kv.get("brief"), kv.ttl("brief")) == (b"value", pytest.approx(3_500, abs=100))
             assert kv.real_time() == pytest.approx(time.time(), abs=30)
-        run = orjson.loads(ctl("workflows", "show", "run", "-o", "json").stdout_bytes)
+        run = msgspec.json.decode(ctl("workflows", "show", "run", "-o", "json").stdout_bytes)
         assert [run["created_at"], run["due_at"] - 3_600] == pytest.approx([time.time()] * 2, abs=30)
         assert "run: skipped" not in ctl("workflows", "cancel", "--name", "nightly", "--yes").stdout
 
@@ -124,7 +124,7 @@ def test_restored_delays_keep_their_length(tmp_path, offset, take):
         assert_time_is_right(cluster)
 
     with three_nodes() as empty:
-        restored = orjson.loads(Kvctl(endpoints_of(empty))("restore", path, "--settings", "-o", "json").stdout)
+        restored = msgspec.json.decode(Kvctl(endpoints_of(empty))("restore", path, "--settings", "-o", "json").stdout)
         assert (restored.get("time_command"), restored["settings_skipped"]) == (None, [])
         assert_delays_are_right(empty)
     with three_nodes() as used:
@@ -132,6 +132,6 @@ def test_restored_delays_keep_their_length(tmp_path, offset, take):
         ctl("keyspaces", "create", "other")
         assert f"kvctl time correct --offset={offset}" in ctl("restore", path).stderr
         for corrected in (True, False):
-            answer = orjson.loads(ctl("time", "correct", f"--offset={offset}", "-o", "json").stdout)
+            answer = msgspec.json.decode(ctl("time", "correct", f"--offset={offset}", "-o", "json").stdout)
             assert answer["corrected"] == corrected
         assert_delays_are_right(used)

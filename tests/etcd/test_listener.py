@@ -114,7 +114,7 @@ async def test_start_is_refused_for_a_busy_port_or_without_the_extra(tmp_path, m
         with pytest.raises(StartRefused, match=f"cannot listen on {address}"):
             await Node(config).start()
         monkeypatch.setitem(sys.modules, "kvstore.node.etcd", None)
-        with pytest.raises(StartRefused, match=r"kvstore\[etcd\]"):
+        with pytest.raises(StartRefused, match="-m pip install ngh2"):
             await Node(config).start()
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -76,12 +76,12 @@ def test_the_command_reports_what_was_found_and_what_was_not(monkeypatch: pytest
     command = ["bugs", "--only", name, "--jobs", "1"]
     good = CliRunner().invoke(jepsen, command)
     assert good.exit_code == 0, good.output
-    assert orjson.loads(good.output.splitlines()[-1]).items() >= {"valid": True, "bugs": 1, "found": 1}.items()
+    assert msgspec.json.decode(good.output.splitlines()[-1]).items() >= {"valid": True, "bugs": 1, "found": 1}.items()
     monkeypatch.setitem(BUGS, name, dataclasses.replace(BUGS[name], patches=()))
     bad = CliRunner().invoke(jepsen, [*command, "--seeds-max", "1"])
     assert bad.exit_code == 1, bad.output
     assert "NOT FOUND in 1" in bad.output
-    assert orjson.loads(bad.output.splitlines()[-1])["valid"] is False
+    assert msgspec.json.decode(bad.output.splitlines()[-1])["valid"] is False
 
 
 def test_only_stale_seeds_are_searched_for_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import lmdb
-import orjson
+import msgspec
 import pytest
 
 from jepsen.damage.answers import compare
@@ -184,7 +184,9 @@ def test_a_short_campaign_repairs_every_damage(tmp_path):
         [sys.executable, "-m", "jepsen", "damage", *options], capture_output=True, text=True, check=False, timeout=900
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert orjson.loads(done.stdout.splitlines()[-1]).items() >= {"valid": True, "rounds": 4, "failed": []}.items()
-    rounds = orjson.loads((tmp_path / "damage.json").read_bytes())["rounds"]
+    assert (
+        msgspec.json.decode(done.stdout.splitlines()[-1]).items() >= {"valid": True, "rounds": 4, "failed": []}.items()
+    )
+    rounds = msgspec.json.decode((tmp_path / "damage.json").read_bytes())["rounds"]
     assert [one["number"] for one in rounds if one["damage"]] == [1, 2, 3, 4]
     assert any(one["findings"] for one in rounds)

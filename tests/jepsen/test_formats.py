@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 from pathlib import Path
 
-import orjson
+import msgspec
 import pytest
 
 from jepsen.checker import formats
@@ -228,6 +228,6 @@ def test_a_million_bytes_a_line_stream_through(tmp_path: Path) -> None:
     """Lines are read one at a time; a value of a megabyte is fine."""
     path = tmp_path / "long"
     event = {"process": 0, "type": "invoke", "f": "write", "value": "x" * 1_000_000}
-    path.write_bytes(orjson.dumps(event) + b"\n" + orjson.dumps({**event, "type": "ok"}) + b"\n")
+    path.write_bytes(msgspec.json.encode(event) + b"\n" + msgspec.json.encode({**event, "type": "ok"}) + b"\n")
     (one,) = formats.read(path).operations
     assert one.known

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -21,7 +21,7 @@ HANG_UP = web.Response(status=299)
 
 
 def problem(status: int, code: str, outcome: str, **more: Any) -> web.Response:
-    body = orjson.dumps({"code": code, "outcome": outcome, "detail": code, **more})
+    body = msgspec.json.encode({"code": code, "outcome": outcome, "detail": code, **more})
     return web.Response(status=status, body=body, content_type="application/problem+json")
 
 

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -38,7 +38,7 @@ def run(*arguments: str, seconds: float = RUN_SECONDS_MAX) -> subprocess.Complet
 
 
 def summary(text: str) -> dict[str, Any]:
-    found: dict[str, Any] = orjson.loads(text.splitlines()[-1])
+    found: dict[str, Any] = msgspec.json.decode(text.splitlines()[-1])
     return found
 
 
@@ -53,7 +53,7 @@ def test_all_workloads_are_valid_under_faults(tmp_path: Path) -> None:
     said = summary(done.stdout)
     assert said["valid"] is True
     assert said["ops"] > 100
-    verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
+    verdict = msgspec.json.decode((tmp_path / "out" / "verdict.json").read_bytes())
     assert set(verdict["workloads"]) == set(WORKLOADS)
     assert sum(verdict["faults"].values()) > 0
     assert verdict["recovery_seconds"] is not None
@@ -75,7 +75,7 @@ def test_nothing_is_lost_though_disks_and_clocks_fail(tmp_path: Path) -> None:
         "--out", str(tmp_path / "out"),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
-    verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
+    verdict = msgspec.json.decode((tmp_path / "out" / "verdict.json").read_bytes())
     assert sum(verdict["faults"].values()) > 0
     assert not (tmp_path / "out" / "data").exists(), "what nobody will look at is removed"
     assert not (tmp_path / "out" / "disks").exists(), "a disk is left mounted"
@@ -92,7 +92,7 @@ def test_real_packets_are_cut_and_lost_while_shards_split_and_merge(tmp_path: Pa
         "--time", "15", "--seed", "8", "--out", str(tmp_path / "out"),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
-    verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
+    verdict = msgspec.json.decode((tmp_path / "out" / "verdict.json").read_bytes())
     assert not verdict["skipped"]
     assert set(verdict["strikes"]) == set(nemeses.split(","))
     assert len(verdict["never_struck"]) <= 1, "a merge may find no neighbour, where the split was refused"
@@ -107,7 +107,7 @@ def test_a_majority_serves_beside_a_node_that_stays_down(tmp_path: Path) -> None
         "--out", str(tmp_path / "out"), seconds=300,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
-    verdict = orjson.loads((tmp_path / "out" / "verdict.json").read_bytes())
+    verdict = msgspec.json.decode((tmp_path / "out" / "verdict.json").read_bytes())
     assert "--permanent kill,pause,partition-one" in verdict["command"]
     assert max(one["seconds"] for one in verdict["strikes"].values()) >= 40
     assert verdict["workloads"]["progress"]["served"] >= 3
@@ -127,7 +127,7 @@ def test_what_an_earlier_run_left_is_read_from_its_folder(tmp_path: Path) -> Non
     assert done.returncode == 2
     assert "does not contain a finished run" in done.stderr
     assert not (tmp_path / "out").exists()
-    (tmp_path / "verdict.json").write_bytes(orjson.dumps({"never_struck": ["kill", "merge"]}))
+    (tmp_path / "verdict.json").write_bytes(msgspec.json.encode({"never_struck": ["kill", "merge"]}))
     assert run_command._left_by(tmp_path) == ["kill", "merge"]
 
 

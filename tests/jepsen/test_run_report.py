@@ -7,7 +7,7 @@ import random
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from jepsen.checker.history import Event, History, freeze, pair
@@ -59,14 +59,14 @@ def test_a_wrong_history_is_reported_and_explained(tmp_path: Path) -> None:
         assert f'href="{link}"' in index
     assert "no libfaketime" in index
     assert "--seed 42" in index
-    verdict = orjson.loads((tmp_path / "verdict.json").read_bytes())
+    verdict = msgspec.json.decode((tmp_path / "verdict.json").read_bytes())
     assert verdict["valid"] is False
     assert verdict["faults"] == {"kill": 2, "pause": 0}
     assert verdict["strikes"]["kill"] == {"struck": 2, "in_vain": 1, "seconds": 3.2}
     assert verdict["never_struck"] == ["pause"]
     assert "opportunity): pause" in index
     page = (tmp_path / "register.html").read_text()
-    data = orjson.loads(page.split('type="application/json">')[1].split("</script>")[0])
+    data = msgspec.json.decode(page.split('type="application/json">')[1].split("</script>")[0])
     (part,) = data["parts"]
     assert part["core"], "the contradiction is not explained"
 
@@ -94,7 +94,7 @@ def test_plots(tmp_path: Path, faults: list[tuple[Any, ...]]) -> None:
 
 def test_without_matplotlib_the_index_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "available", lambda: False)
-    assert "kvstore[bench]" in report(tmp_path, WRONG)
+    assert "pip install matplotlib" in report(tmp_path, WRONG)
     assert not (tmp_path / "plots").exists()
 
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -223,7 +223,7 @@ def test_the_command_reports_shrinks_and_replays(tmp_path: Path, monkeypatch: py
     arguments = ["simulate", "--seeds", "3..4", "--workload", "register,idempotence", "--nemesis", "kill,partition"]
     good = CliRunner().invoke(jepsen, arguments)
     assert good.exit_code == 0, good.output
-    report = orjson.loads(good.output.splitlines()[-1])
+    report = msgspec.json.decode(good.output.splitlines()[-1])
     assert report["valid"] is True
     assert report["seeds"] == 2
     assert report["ops"] > 40

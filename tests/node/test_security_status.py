@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from kvstore.base.config import NodeConfig, Phase
@@ -71,6 +71,6 @@ async def test_log_status_and_doctor(tmp_path: Path, caplog: pytest.LogCaptureFi
         assert "open to the network" in caplog.text
         assert node.admin.status()["security"]["open"]
         result = await asyncio.to_thread(Kvctl(f"http://{node.address}"), "doctor", "-o", "json", exit_code=None)
-    findings = [one for one in orjson.loads(result.stdout) if one["check"] == "security"]
+    findings = [one for one in msgspec.json.decode(result.stdout) if one["check"] == "security"]
     assert [one["level"] for one in findings] == ["remark"] * 3
     assert findings[0]["what"].startswith("n1: open to the network")

@@ -5,7 +5,7 @@ import itertools
 import random
 from datetime import datetime
 
-import orjson
+import msgspec
 import pytest
 
 from jepsen.sim.http import exchange
@@ -36,7 +36,7 @@ async def rest(nodes, method, path, body=b"", headers=None, name="n2"):
     status, _, data = await exchange(
         nodes.cluster.network, address, method, path, body, headers=headers or {}, seconds=60
     )
-    return status, orjson.loads(data)
+    return status, msgspec.json.decode(data)
 
 
 async def correct(nodes):

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
-import orjson
 import pytest
 
 from kvstore.base.errors import KVError
@@ -242,9 +241,9 @@ async def test_the_commands(tmp_path: Path) -> None:
         assert code == 0
         first, second, plan = (str(tmp_path / name) for name in ("n1.json", "broken.json", "plan.json"))
         _write(first, out)
-        found = orjson.loads(out)
+        found = msgspec.json.decode(out)
         found["replicas"] = [one for one in found["replicas"] if one["group"] != 2]
-        _write(second, orjson.dumps(found))
+        _write(second, msgspec.json.encode(found))
         text = await kvctl_fails([], "recover", "plan", second, "--out", plan)
         assert "no survivor has the keys from" in text
         code, out, err = await end_of(await start([], "recover", "plan", first, "--out", plan))

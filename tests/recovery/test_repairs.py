@@ -4,7 +4,6 @@ import asyncio
 import shutil
 
 import msgspec
-import orjson
 import pytest
 
 from kvstore.base.time_corrections import UNCORRECTED, Correction, Corrections
@@ -157,7 +156,7 @@ async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_remove
         assert policy.tenants == {number: Tenant(quota_bytes=1 << 20)}
 
         code, out, _ = await end_of(await start([], "recover", "report", str(directory), "-o", "json"))
-        unrepaired = [one["message"] for one in orjson.loads(out)[0]["findings"] if not one["repaired"]]
+        unrepaired = [one["message"] for one in msgspec.json.decode(out)[0]["findings"] if not one["repaired"]]
         assert code == 0
         assert len(unrepaired) == 3
         for text in ("its record was lost", "'created' is lost", "'rotated' has an OLDER"):

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import IO
 
-import orjson
+import msgspec
 
 from jepsen.checker.history import Event, HistoryError, Value, freeze
 
@@ -31,7 +31,7 @@ class HistoryWriter:
 
     def __init__(self, file: IO[bytes], **header: object) -> None:
         self._file = file
-        self._file.write(orjson.dumps({"history": VERSION, **header}) + b"\n")
+        self._file.write(msgspec.json.encode({"history": VERSION, **header}) + b"\n")
 
     def write(
         self,
@@ -50,7 +50,7 @@ class HistoryWriter:
         if key is not None:
             fields["key"] = key
         fields |= {"value": value, "time": time, **more}
-        self._file.write(orjson.dumps(fields) + b"\n")
+        self._file.write(msgspec.json.encode(fields) + b"\n")
 
 
 class Reader:
@@ -67,8 +67,8 @@ class Reader:
             if len(line) > LINE_BYTES_MAX:
                 raise HistoryError(number, f"the line has {len(line)} bytes; the limit is {LINE_BYTES_MAX}")
             try:
-                fields = orjson.loads(line)
-            except orjson.JSONDecodeError as error:
+                fields = msgspec.json.decode(line)
+            except (ValueError, RecursionError) as error:
                 if line.endswith(b"\n"):
                     raise HistoryError(number, f"no JSON: {error}") from error
                 self.truncated = True

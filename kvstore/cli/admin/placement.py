@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import quote
 
 import click
-import orjson
+import msgspec
 
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -168,8 +168,8 @@ async def settings_set(target: Target, changes: tuple[str, ...]) -> None:
 
 def _value_of(text: str) -> Any:
     try:
-        return orjson.loads(text)
-    except orjson.JSONDecodeError:
+        return msgspec.json.decode(text)
+    except (ValueError, RecursionError):
         raise click.UsageError(f"{text!r} must be a number, true, false or default") from None
 
 

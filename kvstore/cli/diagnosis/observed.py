@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 import aiohttp
-import orjson
+import msgspec
 
 from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.damage_text import unrepaired_shards
@@ -351,12 +351,12 @@ async def _events(session: aiohttp.ClientSession, endpoint: str) -> AsyncIterato
                 fields = dict(line.split(b": ", 1) for line in bytes(waiting[:end]).split(b"\n") if b": " in line)
                 del waiting[: end + 2]
                 if b"event" in fields:
-                    yield fields[b"event"].decode(), orjson.loads(fields[b"data"])
+                    yield fields[b"event"].decode(), msgspec.json.decode(fields[b"data"])
 
 
 async def _refusal(response: aiohttp.ClientResponse) -> CommandFailed:
     try:
-        content = orjson.loads(await response.read())
-    except orjson.JSONDecodeError:
+        content = msgspec.json.decode(await response.read())
+    except (ValueError, RecursionError):
         content = {}
     return from_problem(response.status, content if isinstance(content, dict) else {}, reading=True)

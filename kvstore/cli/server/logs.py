@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping
 from typing import Any, TextIO
 
-import orjson
+import msgspec
 
 from kvstore.system.queued_output import plain_notice, queue_stream
 
@@ -74,12 +74,12 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
         }
         for name, value in _fields(record).items():
-            line.setdefault(name, value)
+            line.setdefault(name, _plain(value) if isinstance(value, bytes) else value)  # text, not base64
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         try:
-            text = orjson.dumps(line, default=_plain, option=orjson.OPT_NON_STR_KEYS).decode()
-        except TypeError:  # a number beyond 64 bits, or a name of a file that is no UTF-8: slower, but never lost
+            text = msgspec.json.encode(line, enc_hook=_plain).decode()
+        except (TypeError, UnicodeEncodeError):  # a key of None, or a file name that is not UTF-8
             text = json.dumps(line, default=_plain)
         return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 

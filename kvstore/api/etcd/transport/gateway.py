@@ -18,7 +18,7 @@ from functools import partial
 from http import HTTPStatus
 from weakref import WeakValueDictionary
 
-import orjson
+import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
@@ -178,7 +178,7 @@ class _Gateway:
                 response.set_status(code)
             with contextlib.suppress(ConnectionError):
                 await response.prepare(request)
-                await response.write(orjson.dumps({"error": body}) + b"\n")
+                await response.write(msgspec.json.encode({"error": body}) + b"\n")
         return response
 
     @contextlib.asynccontextmanager
@@ -266,7 +266,7 @@ def _timeout_seconds(request: web.Request) -> float | None:
 
 
 def _json_response(document: object, status: int = 200) -> web.Response:
-    return web.Response(body=orjson.dumps(document), status=status, headers=_JSON)
+    return web.Response(body=msgspec.json.encode(document), status=status, headers=_JSON)
 
 
 def _error_response(error: RpcError) -> web.Response:

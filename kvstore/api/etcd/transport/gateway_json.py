@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from functools import cache
 from typing import Any
 
-import orjson
+import msgspec
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.composed import Composed
@@ -173,7 +173,7 @@ def _format_scalar(field: Any, value: object) -> bytes:
         return b'"%b"' % binascii.b2a_base64(value, newline=False)
     if field.enum_type:
         value = field.enum_type.values_by_number[value].name
-    return b'"%d"' % value if type(value) is int and field.type != field.TYPE_UINT32 else orjson.dumps(value)
+    return b'"%d"' % value if type(value) is int and field.type != field.TYPE_UINT32 else msgspec.json.encode(value)
 
 
 class Splitter:
