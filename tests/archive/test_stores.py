@@ -312,7 +312,7 @@ def test_a_mistyped_url_is_not_taken_for_a_directory(url):
 def test_s3_without_the_extra_says_what_to_install(monkeypatch):
     monkeypatch.delitem(sys.modules, "kvstore.backup.s3")
     monkeypatch.setitem(sys.modules, "boto3", None)
-    with pytest.raises(StoreError, match="-m pip install .boto3"):
+    with pytest.raises(StoreError, match=r"-m pip install .boto3"):
         open_store("s3://bucket")
 
 
