@@ -20,7 +20,7 @@ import os
 import struct
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -176,7 +176,8 @@ def main(version: str, folder: str, keep_free: str) -> int:
     if version != __version__:
         logger.error("the node runs %s, but %s is installed; restart it to take etcd snapshots", version, __version__)
         return 1
-    os.nice(NICENESS)
+    with suppress(OSError):  # a system call filter may forbid it
+        os.nice(NICENESS)
     gc.disable()  # there are millions of tuples, and no cycles
     try:
         with (

@@ -119,7 +119,7 @@ async def take(
                         on_restart=lambda name: note(f"keyspace {name}: its snapshot is lost, so it is read again"),
                     )
                     kept = await _resume(run, cluster, destination)
-                    if hasattr(os, "nice"):
+                    with suppress(AttributeError, OSError):  # Windows, or a system call filter
                         os.nice(NICENESS)
                     per_shard = await run.run()
                 reused = sum(piece.file in kept for pieces in run.pieces.values() for piece in pieces)

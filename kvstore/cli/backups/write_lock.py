@@ -84,7 +84,11 @@ def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Itera
 
 
 async def _create_keyspace(target: Target) -> None:
-    """Asks first, because a refused attempt is a line in the audit log."""
     async with target.rest() as rest:
-        if all(row["name"] != LOCK_KEYSPACE for row in await rest.get("/v1/keyspaces")):
-            await rest.change("PUT", f"/v1/keyspaces/{LOCK_KEYSPACE}", {})
+        await create_lock_keyspace(rest)
+
+
+async def create_lock_keyspace(rest: Rest) -> None:
+    """Asks first, because a refused attempt is a line in the audit log."""
+    if all(row["name"] != LOCK_KEYSPACE for row in await rest.get("/v1/keyspaces")):
+        await rest.change("PUT", f"/v1/keyspaces/{LOCK_KEYSPACE}", {})
