@@ -72,6 +72,7 @@ from kvstore.operations import (
     TimedPut,
     TxnDone,
 )
+from kvstore.operations.folders import Folder
 from kvstore.operations.past import TimedChange
 from kvstore.wire.events import Event
 
@@ -95,6 +96,7 @@ __all__ = [
     "Event",
     "Fence",
     "FenceLost",
+    "Folder",
     "Forbidden",
     "Found",
     "Get",

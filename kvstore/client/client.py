@@ -44,11 +44,12 @@ from kvstore.client.connection import Connector, WebSocketConnector, parse_endpo
 from kvstore.client.credentials import Credentials, File
 from kvstore.client.dispatcher import Dispatcher
 from kvstore.client.fence import Fence
+from kvstore.client.folders import ChildReader, plan
 from kvstore.client.history import HistoryReader, read_at
 from kvstore.client.keys import Key, Pairs, Value, checked_key, keys_of, pairs_of, range_of, range_to_delete, to_bytes
 from kvstore.client.lease import Lease
 from kvstore.client.lease_calls import LeaseInfo
-from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
+from kvstore.client.past import HistoryOptions, PastItem, PastPages, PastScan, RangeHistoryReader
 from kvstore.client.pending import MUTATION, KeySet
 from kvstore.client.quantities import LeaseRef, int64, lease_id, ttl_ms
 from kvstore.client.ranges import PageOptions
@@ -83,6 +84,7 @@ from kvstore.operations import (
     TxnOperation,
     check_key,
 )
+from kvstore.operations.folders import Child, Listing
 from kvstore.operations.leases import KeyLease
 from kvstore.operations.past import TimedChange
 from kvstore.wire import stream
@@ -635,6 +637,44 @@ class Client:
         kind = ScanKeys if keys_only else ScanTtls if ttls else Scan
         operation = kind(0, first, last, index(limit), index(bytes_max), bool(reverse))
         return await ranges.read_page(self._opened(), operation, max_staleness, timeout)
+
+    def children(
+        self,
+        prefix: Key = b"",
+        *,
+        delimiter: Key = b"/",
+        after: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        at: datetime | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[Child]:
+        """Iterate in key order over one level under a prefix: an `Item` for each key, a `Folder` for each folder.
+
+        Keys that contain the delimiter after the prefix form folders, which are skipped instead of read. `after` is
+        the `key` of the last child of an earlier call. `at` reads the past, as `scan_at` does. Like `scan`, it is not
+        a snapshot, and `timeout` applies to each request.
+        """
+        listing = Listing(*plan(prefix, delimiter=delimiter, after=after, limit=limit, reverse=reverse))
+        return aiter(self._child_reader(listing, keys_only, at, max_staleness, timeout))
+
+    def _child_reader(
+        self, listing: Listing, keys_only: bool, at: datetime | None, max_staleness: float | None, timeout: float | None
+    ) -> ChildReader:
+        if at is not None:
+            if max_staleness is not None:
+                raise Invalid("at= cannot be combined with max_staleness=")
+            past = PastPages(at, keys_only=keys_only, timeout=timeout)
+            return ChildReader(listing, lambda scan: past.read(self._opened(), scan))
+
+        async def read(scan: Scan) -> Page:
+            if keys_only:
+                scan = ScanKeys(0, scan.start, scan.end, scan.limit, scan.bytes_max, scan.reverse)
+            return await ranges.read_page(self._opened(), scan, max_staleness, timeout)
+
+        return ChildReader(listing, read)
 
     async def count(
         self,

@@ -21,9 +21,9 @@ from kvstore.client.lease_calls import remaining_ms
 from kvstore.client.pending import ScanSpan
 from kvstore.client.quantities import int64
 from kvstore.client.retry import NodeTooOld
-from kvstore.client.snapshot import Pages, RangeOptions, ScanOptions
+from kvstore.client.snapshot import Pages, RangeOptions, ScanOptions, page_at
 from kvstore.client.submitter import Submitter
-from kvstore.operations import Item
+from kvstore.operations import Item, Page, Scan
 from kvstore.operations.past import (
     NEWEST,
     OLDEST,
@@ -65,8 +65,7 @@ class PastScan:
     async def read(self, submitter: Submitter) -> list[PastItem]:
         timeout = self._options.get("timeout")
         if self._pages is None:
-            position = await resolve(partial(_step, submitter, timeout), *self._range, self._time_ms)
-            token = SnapshotToken(b"", b"", position)
+            token = await _token_at(submitter, *self._range, self._time_ms, timeout)
             self._pages = Pages(submitter, lambda: token, lifetimes=True, time_ms=self._time_ms, **self._options)
         if not self._pages.more:  # the limit is 0
             self.more = False
@@ -78,6 +77,24 @@ class PastScan:
             PastItem(one.key, one.value, one.mod_revision, one.create_revision, one.version, ms / 1_000 or None, lease)
             for one, ms, (_, lease) in zip(page.items, left_ms, page.lifetimes, strict=True)
         ]
+
+
+class PastPages:
+    """Runs scans as of a time. Each must lie within the range of the first."""
+
+    def __init__(self, time: datetime, *, keys_only: bool, timeout: float | None) -> None:
+        self._time_ms = to_ms(time)
+        self._keys_only = keys_only
+        self._timeout = timeout
+        self._token: SnapshotToken | None = None
+
+    async def read(self, submitter: Submitter, scan: Scan) -> Page:
+        if self._token is None:
+            self._token = await _token_at(submitter, scan.start, scan.end, self._time_ms, self._timeout)
+        token = self._token
+        return await page_at(
+            submitter, lambda: token, scan, keys_only=self._keys_only, timeout=self._timeout, time_ms=self._time_ms
+        )
 
 
 class RangeHistoryReader:
@@ -111,6 +128,12 @@ class RangeHistoryReader:
         self._left -= len(changes)
         self._first, self.more = rest or self._stop, rest is not None and self._left > 0
         return changes
+
+
+async def _token_at(
+    submitter: Submitter, start: bytes, end: bytes, time_ms: int, timeout: float | None
+) -> SnapshotToken:
+    return SnapshotToken(b"", b"", await resolve(partial(_step, submitter, timeout), start, end, time_ms))
 
 
 async def _step(submitter: Submitter, timeout: float | None, read: ResolveTime | RangeHistory) -> Any:

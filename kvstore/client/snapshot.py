@@ -9,21 +9,25 @@ import asyncio
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
+from functools import partial
 from operator import index
 from typing import Any, Self, TypedDict, Unpack
 
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, KVError, Retry
+from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.resume_token import encode_token
 from kvstore.client.answers import unexpected
+from kvstore.client.folders import ChildOptions, ChildReader, plan
 from kvstore.client.history import read_at
 from kvstore.client.keys import Key, checked_key, range_of
 from kvstore.client.lease_calls import remaining_ms
 from kvstore.client.pending import ScanSpan
 from kvstore.client.submitter import Submitter
-from kvstore.operations import Found, Item
+from kvstore.operations import Found, Item, Page, Scan
+from kvstore.operations.folders import Child, Listing
 from kvstore.operations.past import ScanPast
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
@@ -137,6 +141,22 @@ class Snapshot(HistoryPin):
             for pair in await pages.read_timed():
                 yield pair
 
+    def children(
+        self,
+        prefix: Key = b"",
+        *,
+        keys_only: bool = False,
+        timeout: float | None = None,
+        **options: Unpack[ChildOptions],
+    ) -> AsyncIterator[Child]:
+        return aiter(self._child_reader(prefix, keys_only, timeout, options))
+
+    def _child_reader(self, prefix: Key, keys_only: bool, timeout: float | None, options: ChildOptions) -> ChildReader:
+        level, bounds, limit = plan(prefix, **options)
+        own = self._opened().bounds(*range_of(prefix, None, None))
+        read = partial(page_at, self._submitter, self._opened, keys_only=keys_only, timeout=timeout)
+        return ChildReader(Listing(level, bounds and overlap(*bounds, *own), limit), read)
+
     async def count(self, **options: Unpack[RangeOptions]) -> int:
         pages, total = Pages(self._submitter, self._opened, keys_only=True, **options), 0
         while pages.more:
@@ -190,6 +210,16 @@ class SyncSnapshot(SyncHistoryPin):
         pages = Pages(self._snapshot._submitter, self._snapshot._opened, lifetimes=True, **options)
         while pages.more:
             yield from self._wait(pages.read_timed())
+
+    def children(
+        self,
+        prefix: Key = b"",
+        *,
+        keys_only: bool = False,
+        timeout: float | None = None,
+        **options: Unpack[ChildOptions],
+    ) -> Iterator[Child]:
+        return self._snapshot._child_reader(prefix, keys_only, timeout, options).blocking(self._wait)
 
     def count(self, **options: Unpack[RangeOptions]) -> int:
         return int(self._wait(self._snapshot.count(**options)))
@@ -248,6 +278,25 @@ class Pages:
         page = await self.read()
         left_ms = await remaining_ms(self._submitter, page.lifetimes, self._timeout)
         return [(item, ms / 1_000 or None) for item, ms in zip(page.items, left_ms, strict=True)]
+
+
+async def page_at(
+    submitter: Submitter,
+    token: Callable[[], SnapshotToken],
+    scan: Scan,
+    *,
+    keys_only: bool,
+    timeout: float | None,
+    time_ms: int | None = None,
+) -> Page:
+    """One page at a position, with a cursor that continues into the next shard."""
+    pages = Pages(
+        submitter, token, start=scan.start, end=scan.end, reverse=scan.reverse, keys_only=keys_only, time_ms=time_ms,
+        page_keys=scan.limit, page_bytes=scan.bytes_max, timeout=timeout,
+    )  # fmt: skip
+    page = await pages.read()
+    rest = pages._rest
+    return Page(page.items, (rest.end if scan.reverse else rest.start) if pages.more else None, page.revision)
 
 
 async def _send(submitter: Submitter, operation: TakeSnapshot | RenewSnapshot, timeout: float | None) -> Any:

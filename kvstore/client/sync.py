@@ -30,6 +30,7 @@ from kvstore.client.connection import Connector
 from kvstore.client.credentials import File
 from kvstore.client.direct import DirectSubmitter, complete
 from kvstore.client.fence import Fence
+from kvstore.client.folders import plan
 from kvstore.client.forks import process_key
 from kvstore.client.history import HistoryReader
 from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
@@ -55,6 +56,7 @@ from kvstore.operations import (
     TxnDone,
     TxnOperation,
 )
+from kvstore.operations.folders import Child, Listing
 from kvstore.operations.past import TimedChange
 
 T = TypeVar("T")
@@ -430,6 +432,22 @@ class SyncClient:
                 timeout=timeout,
             )
         )
+
+    def children(
+        self,
+        prefix: Key = b"",
+        *,
+        delimiter: Key = b"/",
+        after: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        at: datetime | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[Child]:
+        listing = Listing(*plan(prefix, delimiter=delimiter, after=after, limit=limit, reverse=reverse))
+        return self._client._child_reader(listing, keys_only, at, max_staleness, timeout).blocking(self._wait)
 
     def count(
         self,

@@ -8,22 +8,30 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from operator import index
-from typing import Any, NoReturn, Self, TypeVar, cast
+from typing import Any, NoReturn, Protocol, Self, TypeVar, Unpack, cast
 
 from kvstore.client.batch import check_size
 from kvstore.client.conditional import make_put
+from kvstore.client.folders import ChildOptions, plan
 from kvstore.client.keys import Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
 from kvstore.client.loop_thread import LoopThread
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import Call
-from kvstore.client.workspace import Cursor, Workspace, check_read_count
-from kvstore.operations import Delete, Found, Item
+from kvstore.client.workspace import ChildCursor, Cursor, Workspace, check_read_count
+from kvstore.operations import Delete, Found, Item, Page, Scan
+from kvstore.operations.folders import Child
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
 NOT_AWAITED = "a read was not awaited: with Client, use `async def` and `await txn.get(...)`, or use SyncClient"
 NOT_BLOCKING = "SyncClient.transact needs a plain function: remove `async`, or use Client"
+
+
+class _Cursor(Protocol[T_co]):
+    def request(self) -> Scan | None: ...
+    def items(self, page: Page) -> Iterator[T_co]: ...
 
 
 class _Attempt:
@@ -95,9 +103,13 @@ class Transaction(_Attempt):
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
-    ) -> TransactionScan:
+    ) -> TransactionScan[Item]:
         """Iterate over a range with `async for`, or await it for a list. Only the part that is read can conflict."""
         return TransactionScan(self, self._cursor(range_of(prefix, start, end), limit, reverse))
+
+    def children(self, prefix: Key = b"", **options: Unpack[ChildOptions]) -> TransactionScan[Child]:
+        """Like `Client.children`, and used like `scan`. Within a folder, only changes up to its first key conflict."""
+        return TransactionScan(self, ChildCursor(self._active(), *plan(prefix, **options)))
 
     def _begin(self, keys: Iterable[Key], convert: Callable[[list[Found | None]], T]) -> Coroutine[Any, Any, T]:
         checked = list(map(checked_key, keys_of(keys)))
@@ -134,18 +146,18 @@ class Transaction(_Attempt):
             raise TypeError(NOT_AWAITED)
 
 
-class TransactionScan(AsyncIterator[Item]):
-    """The result of `Transaction.scan`."""
+class TransactionScan(AsyncIterator[T]):
+    """The result of `Transaction.scan` and `Transaction.children`."""
 
-    def __init__(self, txn: Transaction, cursor: Cursor) -> None:
+    def __init__(self, txn: Transaction, cursor: _Cursor[T]) -> None:
         self._txn = txn
         self._cursor = cursor
-        self._page: Iterator[Item] = iter(())
+        self._page: Iterator[T] = iter(())
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Item:
+    async def __anext__(self) -> T:
         while True:
             self._txn._active()
             if (item := next(self._page, None)) is not None:
@@ -154,8 +166,8 @@ class TransactionScan(AsyncIterator[Item]):
                 raise StopAsyncIteration
             self._page = self._cursor.items(await self._txn._call.fetch_page(request))
 
-    def __await__(self) -> Generator[Any, None, list[Item]]:
-        async def collect() -> list[Item]:
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        async def collect() -> list[T]:
             return [item async for item in self]
 
         return collect().__await__()
@@ -194,7 +206,10 @@ class SyncTransaction(_Attempt):
     ) -> Iterator[Item]:
         return self._items(self._cursor(range_of(prefix, start, end), limit, reverse))
 
-    def _items(self, cursor: Cursor) -> Iterator[Item]:
+    def children(self, prefix: Key = b"", **options: Unpack[ChildOptions]) -> Iterator[Child]:
+        return self._items(ChildCursor(self._active(), *plan(prefix, **options)))
+
+    def _items(self, cursor: _Cursor[T]) -> Iterator[T]:
         self._active()
         while (request := cursor.request()) is not None:
             for item in cursor.items(self._thread.call(self._call.fetch_page(request))):

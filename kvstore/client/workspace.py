@@ -25,6 +25,7 @@ from kvstore.operations import (
     Scan,
     TxnOperation,
 )
+from kvstore.operations.folders import PROBE_KEYS, Bounds, Child, Level
 
 
 class RangeSet:
@@ -148,6 +149,10 @@ class Cursor:
             limit = min(limit, self._left + len(self._written))  # each write may hide one key
         return Scan(0, *self._rest, limit, reverse=self._reverse)
 
+    def seek(self, rest: Bounds | None) -> None:
+        """Continue with this range. The keys that are skipped do not count as read."""
+        self._rest = rest
+
     def items(self, page: Page) -> Iterator[Item]:
         """Merge the requested page with earlier reads and writes. Only what is consumed counts as read."""
         assert self._rest is not None
@@ -169,6 +174,36 @@ class Cursor:
                 if self._left == 0:
                     return
         workspace.scanned.add(start, end)
+
+
+class ChildCursor:
+    """One listing of a workspace. Of a folder it reads the first key only, which proves that the folder exists."""
+
+    def __init__(self, workspace: Workspace, level: Level, bounds: Bounds | None, limit: int | None) -> None:
+        self._keys = Cursor(workspace, *(bounds or (b"", b"")), None, reverse=level.reverse)
+        self._level = level
+        self._left = 0 if bounds is None else 1 << 63 if limit is None else limit
+        self._page_keys = PROBE_KEYS
+        self._bounds = b"", b""  # of the last request
+
+    def request(self) -> Scan | None:
+        scan = self._keys.request() if self._left > 0 else None
+        if scan is not None:
+            self._bounds, scan.limit = (scan.start, scan.end), self._page_keys
+        return scan
+
+    def items(self, page: Page) -> Iterator[Child]:
+        self._page_keys = min(2 * self._page_keys, SCAN_KEYS_MAX)
+        for item in self._keys.items(page):
+            if item.key == self._level.hidden:
+                continue
+            self._left -= 1
+            if folder := self._level.folder_of(item.key):
+                self._keys.seek(self._level.beyond(item.key, self._bounds))
+                self._page_keys = PROBE_KEYS
+            yield folder or item
+            if folder or self._left == 0:
+                return
 
 
 def check_read_count(count: int) -> None:

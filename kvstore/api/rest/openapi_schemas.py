@@ -219,7 +219,15 @@ def _data_schemas() -> Json:
         "KeyPage": _object({"items": {"type": "array", "items": reference("KeyOnly")}, **page}),
         "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
         "Counted": _object({"count": _COUNT, "cursor": cursor}),
-        "ScanResult": {"anyOf": [reference("Page"), reference("KeyPage"), reference("Counted")]},
+        "Folder": {**_object({}, key), **_one_of(*key), "description": "A prefix that ends with the delimiter."},
+        "FolderPage": _object(
+            {
+                "items": {"type": "array", "items": {**_object(revisions, {**key, **value}), **_one_of(*key)}},
+                "folders": _array(reference("Folder")),
+                "cursor": cursor,
+            }
+        ),
+        "ScanResult": {"anyOf": [reference(name) for name in ("Page", "KeyPage", "FolderPage", "Counted")]},
         "Ttl": _object({"ttl": ttl}, {"lease": _COUNT}),
         "TtlDone": _object({"ttl": ttl, "revision": _COUNT}),
         "IncrDone": _object({"value": {"type": "integer"}, "revision": _COUNT}),

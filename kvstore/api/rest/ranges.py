@@ -15,7 +15,7 @@ from typing import Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from kvstore.api.http.encoding import Format, document, format_of, item_json, item_msgpack
+from kvstore.api.http.encoding import Format, bytes_field, document, format_of, item_json, item_msgpack
 from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
     Session,
@@ -33,12 +33,13 @@ from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, rest_of, span_of
 from kvstore.api.rest.past import change_document, encode_mark, marks_in, time_in
 from kvstore.api.rest.snapshots import snapshot_in
-from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout
+from kvstore.base.errors import Invalid, KVError, Overloaded, Retry, StaleRoute, Timeout
 from kvstore.base.limits import Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
 from kvstore.base.times import format_ms
-from kvstore.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
+from kvstore.operations import Count, Counted, DeleteRange, Item, Page, RangeDeleted, Scan, ScanKeys
+from kvstore.operations.folders import Child, Folder, Level, Listing
 from kvstore.operations.past import RangeHistory, ResolveTime, ScanPast
 from kvstore.operations.past_reads import list_changes, resolve
 from kvstore.operations.snapshots import ScanAt, SnapshotToken
@@ -47,15 +48,16 @@ from kvstore.wire.stream import LINEARIZABLE
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
 SCAN_PARAMETERS = RANGE_PARAMETERS | {
-    "reverse", "keys_only", "count", "snapshot", "at", "consistency", "max_staleness_ms"
+    "reverse", "keys_only", "count", "delimiter", "snapshot", "at", "consistency", "max_staleness_ms"
 }  # fmt: skip
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
 FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
+LISTING_SCANS_MAX = 128  # per page of a listing with a delimiter; a large folder takes one
 _REPLANS_MAX = 3  # retries of a page after a concurrent split or merge
 _REPLAN_SECONDS = 0.02  # time for the new routes to arrive
 
-_Read = tuple[Page | Counted, Span | None, int, int]
+_Read = tuple[Page | Counted | list[Child], Span | None, int, int]
 """(page, what is left, applied index, age in ms)."""
 
 
@@ -75,8 +77,11 @@ class RangeEndpoint:
         staleness = staleness_of(query)
         timeout_ms = timeout_of(request, query, self._limits)
         keys_only, count = flag_in(query, "keys_only"), flag_in(query, "count")
-        if count and (keys_only or reverse or "limit" in query):
-            raise Invalid("count=true cannot be combined with keys_only, reverse or limit")
+        if count and (keys_only or reverse or "limit" in query or "delimiter" in query):
+            raise Invalid("count=true cannot be combined with keys_only, reverse, limit or delimiter")
+        level = None
+        if "delimiter" in query:
+            level = Level(prefix=query.get("prefix", b""), delimiter=query["delimiter"], reverse=reverse)
         span = span_of(query, reverse=reverse)
         if snapshot := snapshot_in(query, self._service, self._cluster_id, keyspace):
             start, end = snapshot.bounds(span.start, span.end)
@@ -87,7 +92,8 @@ class RangeEndpoint:
         if time_ms is not None and (snapshot or staleness != LINEARIZABLE):
             raise Invalid("at cannot be combined with snapshot or consistency=stale")
         if time_ms is not None and not span.empty:
-            whole = count or "cursor" not in query  # the first page has checked the time in every shard
+            # The first page has checked the time in every shard, and a later page of a plain scan reads only one.
+            whole = count or level is not None or "cursor" not in query
             part = span if whole else piece_of(span, self._routes(keyspace), reverse=reverse).span
             position = await resolve(partial(self._step, service, keyspace, deadline), part.start, part.end, time_ms)
             snapshot = SnapshotToken(b"", b"", position)
@@ -104,21 +110,18 @@ class RangeEndpoint:
             time_ms=time_ms,
         )
         result: _Read = (Counted(0, None, 0) if count else Page([], None, 0), None, 0, 0)
-        if not span.empty and count:
-            result = await _count(read, span, service.slices(keyspace), until=_deadline(timeout_ms // 2))
+        slices, until = service.slices(keyspace), _deadline(timeout_ms // 2)
+        if level is not None:
+            listing = Listing(level, (span.start, span.end), limit)
+            result = await _list(read, listing, slices, bytes_max=self._limits.scan_bytes_max, until=until)
+        elif not span.empty and count:
+            result = await _count(read, span, slices, until=until)
         elif not span.empty:
             result = await read(span)
         page, rest, applied, age_ms = result
         cursor = encode_cursor(rest, reverse=reverse)
-        if isinstance(page, Counted):
-            response = document(request, {"count": page.count, "cursor": cursor})
-        else:
-            convert = item_json if format_of(request) is Format.JSON else item_msgpack
-            items = await service.slices(keyspace).map(convert, page.items)
-            if keys_only:
-                for item in items:
-                    del item["value"]
-            response = document(request, {"items": items, "cursor": cursor, "revision": page.revision})
+        body = await _body(page, cursor, format_of(request), service.slices(keyspace), keys_only=keys_only)
+        response = document(request, body)
         if staleness != LINEARIZABLE:
             response.headers["Kv-Applied-Index"] = str(applied)
             response.headers["Kv-Age-Ms"] = str(age_ms)
@@ -190,8 +193,7 @@ class RangeEndpoint:
             service, keyspace, span, kind=Scan, limit=limit, reverse=reverse, staleness=LINEARIZABLE, snapshot=None,
             deadline=_deadline(timeout_ms),
         )  # fmt: skip
-        assert isinstance(page, Page)
-        return Page(page.items, None if rest is None else rest.end if reverse else rest.start, page.revision)
+        return _continued(page, rest, reverse=reverse)
 
     async def _page(
         self,
@@ -206,12 +208,13 @@ class RangeEndpoint:
         snapshot: SnapshotToken | None,
         deadline: float,
         time_ms: int | None = None,
+        bytes_max: int | None = None,
     ) -> _Read:
         part, revision = span, 0
         if snapshot:
             start, end, revision = snapshot.first_part(span.start, span.end, reverse=reverse)
             part = Span(start=start, end=end)
-        fields = (0, b"", b"", limit, self._limits.scan_bytes_max, reverse)
+        fields = (0, b"", b"", limit, bytes_max or self._limits.scan_bytes_max, reverse)
         scan = ScanAt(*fields, revision, kind is not Scan) if snapshot else kind(*fields)
         if time_ms is not None:
             scan = ScanPast(*fields, revision, kind is not Scan, time_ms=time_ms)
@@ -290,6 +293,12 @@ async def _scan(
         await service.slices(keyspace).next()
 
 
+def _continued(page: object, rest: Span | None, *, reverse: bool) -> Page:
+    """The page with a cursor that continues into the next shard."""
+    assert isinstance(page, Page)
+    return Page(page.items, None if rest is None else rest.end if reverse else rest.start, page.revision)
+
+
 async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, slices: Slices, *, until: float) -> _Read:
     """Add up pages. When time is up or the rate limit is reached, the caller continues from the cursor."""
     page, rest, applied, oldest_ms = await read(span)
@@ -301,7 +310,50 @@ async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, slices: S
             page, rest, applied, age_ms = await read(rest)
             assert isinstance(page, Counted)
             total, oldest_ms = total + page.count, max(oldest_ms, age_ms)
-    return Counted(total, None, page.revision), rest, applied, oldest_ms
+    return Counted(total, None, 0), rest, applied, oldest_ms
+
+
+async def _list(
+    read: Callable[..., Awaitable[_Read]], listing: Listing, slices: Slices, *, bytes_max: int, until: float
+) -> _Read:
+    """One page of keys and folders, from several scans. After the first, a retryable error only ends the page."""
+    children: list[Child] = []
+    applied = oldest_ms = 0
+    for scans in range(LISTING_SCANS_MAX):
+        if not listing.more or (scans and (bytes_max <= 0 or _left_ms(until) == 1)):
+            break
+        scan = listing.request()
+        try:
+            if scans:
+                await slices.next()  # a local read may finish without yielding
+            span = Span(start=scan.start, end=scan.end)
+            page, rest, applied, age_ms = await read(span, limit=scan.limit, bytes_max=min(scan.bytes_max, bytes_max))
+        except KVError as error:
+            if not scans or error.info.retry == Retry.NEVER:
+                raise
+            break
+        found = listing.take(_continued(page, rest, reverse=scan.reverse))
+        children += found
+        bytes_max -= sum(len(one.key) + (len(one.value) if isinstance(one, Item) else 0) for one in found)
+        oldest_ms = max(oldest_ms, age_ms)
+    return children, listing.rest and Span(start=listing.rest[0], end=listing.rest[1]), applied, oldest_ms
+
+
+async def _body(
+    page: Page | Counted | list[Child], cursor: str | None, format_: Format, slices: Slices, *, keys_only: bool
+) -> dict[str, Any]:
+    if isinstance(page, Counted):
+        return {"count": page.count, "cursor": cursor}
+    keys = page.items if isinstance(page, Page) else [one for one in page if isinstance(one, Item)]
+    items = await slices.map(item_json if format_ is Format.JSON else item_msgpack, keys)
+    if keys_only:
+        for item in items:
+            del item["value"]
+    if isinstance(page, Page):
+        return {"items": items, "cursor": cursor, "revision": page.revision}
+    names = [one.key for one in page if isinstance(one, Folder)]
+    folders = [bytes_field("key", name) if format_ is Format.JSON else {"key": name} for name in names]
+    return {"items": items, "folders": folders, "cursor": cursor}  # no revision: its scans may be of several shards
 
 
 def _deadline(timeout_ms: int) -> float:
