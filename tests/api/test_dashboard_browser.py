@@ -479,7 +479,10 @@ async def test_keys_are_browsed_and_not_changed_unless_allowed(look: Looker, ser
     site.put(b"bin\xff", bytes(range(32)))
     page = await look.open(f"{site.url}/#/keys")
     await says(page, "#found", "0x62696eff")
-    assert await page.locator("#found li").count() == 100
+    assert await page.locator("#found .key").all_inner_texts() == ["0x62696eff", "user/"]
+    await page.fill("#delimiter", "")
+    await page.keyboard.press("Enter")
+    await playwright.expect(page.locator("#found li")).to_have_count(100)
     await page.click("#more")
     await says(page, "#found", "user/119")
     await page.fill("#prefix", "user/07")
@@ -490,6 +493,42 @@ async def test_keys_are_browsed_and_not_changed_unless_allowed(look: Looker, ser
     await says(page, "#value", ", leader n")
     assert await page.locator("#value button, #new:visible").count() == 0
     await says(page, "#mode", "read-only")
+
+
+async def test_folders_are_opened_and_follow_changes(look: Looker) -> None:
+    async with LocalCluster(nodes=1, dashboard_writes=True) as cluster, cluster.client() as kv:
+        many = [b"logs/%03d" % number for number in range(150)]
+        await kv.put_many(dict.fromkeys([*many, b"a", b"b/", b"b/<img>/x::y", b"b/c", b"\xff/\xfe"], b"v"))
+        page = await look.open(f"{cluster.endpoints[0]}/#/keys")
+
+        async def lists(*names: str) -> None:
+            await playwright.expect(page.locator("#found .key")).to_have_text(list(names), timeout=PATIENCE_MS)
+
+        await lists("a", "b/", "logs/", "0xff2f")
+        await says(page, "#following", "live")
+        await kv.put_many({"c/1": "", "c/2": ""})
+        await kv.delete_range(many[1], b"logs0")
+        await lists("a", "b/", "c/", "logs/", "0xff2f")
+        await kv.delete_range(prefix="c/")
+        await lists("a", "b/", "logs/", "0xff2f")
+        await page.click("#found .folder:has-text('0xff2f')")
+        await lists("0xfe")
+        await page.click("#path button:has-text('default')")
+        await page.click("#found .folder:has-text('b/')")
+        await lists("b/", "<img>/", "c")
+        await page.click("#new")
+        await page.keyboard.type("d/e")
+        await page.click("#value button:has-text('Save')")
+        await lists("b/", "<img>/", "c", "d/")
+        assert await kv.get("b/d/e") == b""
+        await page.click("#found .folder:has-text('<img>')")
+        await lists("x::y")
+        assert await page.locator("#path > *").all_inner_texts() == ["default", "b/", "<img>/"]
+        assert await page.locator("main img").count() == 0
+        await page.fill("#delimiter", "::")
+        await page.keyboard.press("Enter")
+        await lists("b/<img>/x::")
+        await page.close()
 
 
 async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, serve: Sites) -> None:
@@ -531,7 +570,9 @@ async def test_what_others_have_written_is_never_markup(look: Looker, serve: Sit
     page = await look.open(site.url)
     await says(page, "#operators", bad)
     await page.keyboard.press("3")
-    await page.locator("#found button").first.click()
+    await page.click("#found .folder")  # up to the slash of the closing tag
+    await says(page, "#path", bad.partition("/")[0])
+    await page.click("#found button:not(.folder)")
     await says(page, "#value pre", bad)
     assert await page.locator("main img, main script").count() == 0
     assert "owned" not in await page.title()
@@ -569,8 +610,9 @@ async def test_a_tenant_sees_its_keys_until_revoked(look: Looker, serve: Sites, 
     site.put(b"private", b"x")
     page = await look.open(site.url, size=PHONE)
     await log_in(page, TOKEN)
-    await says(page, "#found", "orders/17")
+    await says(page, "#found", "17")
     assert await page.locator("#found li").count() == 1
+    assert await page.locator("#path button").count() == 0, "no link leads outside the grant"
     assert await page.locator("nav a:visible").all_inner_texts() == ["Keys"]
     assert guard.paths.count("/v1/events") == 1, "only before the login"
     guard.token = "second"
@@ -586,7 +628,8 @@ async def test_keys_are_live_after_login_with_their_ttl_and_history(look: Looker
         await log_in(page, token_of("admin"))
         await says(page, "#following", "live")
         await kv.put(b"a/1", b"<b>first", ttl=7_000)
-        await page.click("#found button")
+        await page.click("#found .folder")
+        await page.click("#found button:not(.folder)")
         await says(page, "#ttl", "expires in 1h")
         await says(page, "#history", "<b>first")
         await page.click("#value button:has-text('Edit')")

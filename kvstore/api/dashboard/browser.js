@@ -9,14 +9,42 @@ function scan(query) {
   choose(null);
 }
 
+const typedDelimiter = () => fromText(byId("delimiter").value);
+const typable = (key) => (fromText(keyText(key)) === key ? keyText(key) : ""); // a field cannot hold a binary key
+
+function openFolder(prefix) {
+  byId("prefix").value = typable(prefix);
+  scan({ ...listing.query, prefix });
+  byId("path").focus(); // the button that had the focus is about to be removed
+}
+
+/* The folders that lead to the listed prefix, from the top of the keyspace ("") down. */
+function ancestors() {
+  const { prefix = "", delimiter } = listing.query ?? {}, found = [""];
+  for (let at; delimiter && (at = prefix.indexOf(delimiter, found.at(-1).length)) >= 0;) found.push(prefix.slice(0, at + delimiter.length));
+  return found;
+}
+
+function showPath(folders) {
+  const { keyspace, prefix, delimiter } = listing.query ?? {}, grants = ownGrants();
+  const mayList = (folder) => grants?.some((grant) => grant.keyspace === keyspace && folder.startsWith(decodeField(grant, "prefix"))) ?? true;
+  fill(byId("path"), JSON.stringify([listing.query, grants]), () => (delimiter ? folders : []).map((folder, depth) => {
+    const name = depth ? keyText(folder.slice(folders[depth - 1].length)) : keyspace;
+    if (folder === prefix || !mayList(folder)) return el("span", { "aria-current": folder === prefix && "location" }, name);
+    return el("button", { type: "button", click: () => openFolder(folder) }, name);
+  }));
+}
+
 function showFound(problem) {
-  const { items, edge, status, loaded } = listing;
-  keyed(byId("found"), items, (item) => item.key, (item) => el("li", {}, el("button", {
-    type: "button", click: (event) => choose(event.currentTarget.item),
-  }, el("span", { class: "key" }, keyText(item.key)), el("span", { class: "dim" }))), ({ firstChild: button }, item) => {
+  const { items, edge, status, loaded } = listing, folders = ancestors(), inside = folders.at(-1).length;
+  showPath(folders);
+  keyed(byId("found"), items, (item) => `${Boolean(item.folder)} ${inside} ${item.key}`, (item) => el("li", {}, el("button", {
+    type: "button", class: item.folder && "folder", title: keyText(item.key),
+    click: (event) => (item.folder ? openFolder(item.key) : choose(event.currentTarget.item)),
+  }, el("span", { class: "key" }, keyText(item.key.slice(inside) || item.key)), el("span", { class: "dim" }))), ({ firstChild: button }, item) => {
     button.item = item;
-    button.setAttribute("aria-current", item.key === browser.chosen?.key);
-    fill(button.lastChild, item.value.length, () => [bytes(item.value.length)]);
+    button.setAttribute("aria-current", !item.folder && item.key === browser.chosen?.key);
+    fill(button.lastChild, item.value?.length ?? "folder", () => [item.folder ? "folder" : bytes(item.value.length)]);
   });
   byId("found-none").textContent = problem || (!loaded ? "Loading…" : edge === null ? "No matching keys." : "No matching keys so far. Select More to continue.");
   byId("found-none").hidden = !problem && items.length > 0;
@@ -98,6 +126,7 @@ async function change(operation) {
 
 function edit(item) {
   const keyField = el("input", { class: "key", "aria-label": "Key", placeholder: "key", hidden: Boolean(item) });
+  keyField.value = typable(ancestors().at(-1));
   const area = el("textarea", { "aria-label": "Value", spellcheck: "false" });
   area.value = item ? utf8.decode(bytesOf(item.value)) : "";
   const feedback = el("span", { role: "status" });
@@ -150,7 +179,7 @@ async function remove(button) {
 
 byId("scan").addEventListener("submit", (event) => {
   event.preventDefault();
-  scan({ keyspace: byId("keyspace").value, prefix: fromText(byId("prefix").value) });
+  scan({ keyspace: byId("keyspace").value, prefix: fromText(byId("prefix").value), delimiter: typedDelimiter() });
 });
 byId("more").addEventListener("click", () => { listing.pages += 1; follow(); });
 byId("new").addEventListener("click", () => edit(null));
@@ -158,7 +187,7 @@ byId("new").addEventListener("click", () => edit(null));
 function scanGrant(grant) {
   byId("keyspace").value = grant.keyspace;
   byId("prefix").value = grant.prefix ?? "";
-  scan({ keyspace: grant.keyspace, prefix: decodeField(grant, "prefix") });
+  scan({ keyspace: grant.keyspace, prefix: decodeField(grant, "prefix"), delimiter: typedDelimiter() });
 }
 
 function showBrowser() {
@@ -175,7 +204,7 @@ function showBrowser() {
   if (!browser.opened && names.length) {
     browser.opened = true;
     if (grants && !browser.wanted) scanGrant(grants[0]);
-    else scan(browser.wanted ?? { keyspace: names[0], prefix: "" });
+    else scan(browser.wanted ?? { keyspace: names[0], prefix: "", delimiter: typedDelimiter() });
   }
   if (listing.query && !listing.run) follow();
   showFound(grants?.length === 0 ? "You have no grant on any keyspace, so keys and values are not shown." : listing.problem);

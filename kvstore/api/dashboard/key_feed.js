@@ -1,16 +1,24 @@
 /* Keeps the key browser's list current: open a watch, scan, then apply the watch's events.
    Every interruption starts over with a new scan, so no resume token or history is needed.
-   Invariant: the list holds at most SCAN_LIMIT keys per page requested, and the work per second is bounded. */
+   With a delimiter, the list is one level: an entry is a key, or a folder that stands for all keys that begin with its name.
+   Invariant: the list holds at most SCAN_LIMIT entries per page requested, and the work per second is bounded. */
 const SCAN_LIMIT = 100, PAGES_MAX = 50; // pages stop at shard boundaries, so they may be short or empty
 const FLOOD_CHARACTERS = 500_000; // of events per second, about 2,000 small ones; beyond that, scanning is cheaper
 const RESCAN_MS = 2_000, WATCH_SILENT_MS = 25_000;
-/* `edge` is the last key that the list covers, or null if it covers the whole range. */
+const FOLDER_CHECK_MS = 500, FOLDER_CHECKS_MAX = 10; // per round
+/* `edge` is the last entry that the list covers, or null if it covers the whole range. */
 const listing = { query: null, pages: 1, items: [], edge: null, status: "", problem: "", loaded: false, run: null };
 
 const decodeField = (item, name) => (item[name] !== undefined ? fromText(item[name]) : atob(item[`${name}_base64`] ?? ""));
 const decodeItem = (item) => ({ ...item, key: decodeField(item, "key"), value: decodeField(item, "value") });
 const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
 const pause = (ms) => new Promise((done) => { setTimeout(done, ms); });
+
+/* The name of the listed folder that holds the key, or null. The node applies the same rule. */
+function folderOf(key) {
+  const { prefix = "", delimiter } = listing.query, at = delimiter && key.startsWith(prefix) ? key.indexOf(delimiter, prefix.length) : -1;
+  return at < 0 ? null : key.slice(0, at + delimiter.length);
+}
 
 async function fetchJson(path, options) {
   const response = await authorizedFetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
@@ -43,9 +51,10 @@ async function followOnce(range, stopped) {
   const connection = new AbortController(), signal = AbortSignal.any([stopped, connection.signal]);
   let status = "reconnecting", second = 0, characters = 0, timer = setTimeout(() => connection.abort(), WATCH_SILENT_MS);
   const rescan = () => { status = "refreshing"; connection.abort(); };
+  const refill = () => { if (listing.edge !== null && listing.items.length < SCAN_LIMIT / 2) rescan(); };
   const take = (event) => {
     takeChange(decodeItem(event));
-    if (event.type === "delete" && listing.edge !== null && listing.items.length < SCAN_LIMIT / 2) rescan();
+    if (event.type === "delete") refill();
   };
   try {
     const response = await authorizedFetch(`/v1/watch/${range}&timeout_ms=${RESCAN_MS}`, { signal });
@@ -53,6 +62,7 @@ async function followOnce(range, stopped) {
     if (!response.ok) return status;
     listing.status = "live";
     changed();
+    dropEmptyFolders(signal, refill).catch(() => connection.abort());
     await readEvents(response.body, { put: take, delete: take }, (length) => {
       clearTimeout(timer);
       timer = setTimeout(() => connection.abort(), WATCH_SILENT_MS);
@@ -71,17 +81,36 @@ async function followOnce(range, stopped) {
 }
 
 async function loadKeys(range, signal) {
-  const items = [], wanted = listing.pages * SCAN_LIMIT;
+  const items = [], wanted = listing.pages * SCAN_LIMIT, { delimiter } = listing.query;
+  const level = delimiter ? `&delimiter=${percent(delimiter)}` : "";
   let cursor = "";
   for (let pages = 0; cursor !== null && pages < listing.pages * PAGES_MAX && items.length < wanted; pages += 1) {
-    const page = await fetchJson(`/v1/kv/${range}&limit=${Math.min(SCAN_LIMIT, wanted - items.length)}${cursor && `&cursor=${cursor}`}`, { signal });
-    items.push(...page.items.map(decodeItem));
+    const page = await fetchJson(`/v1/kv/${range}${level}&limit=${Math.min(SCAN_LIMIT, wanted - items.length)}${cursor && `&cursor=${cursor}`}`, { signal });
+    const folders = (page.folders ?? []).map((one) => ({ key: decodeField(one, "key"), folder: true }));
+    items.push(...[...page.items.map(decodeItem), ...folders].sort((one, other) => (one.key < other.key ? -1 : 1)));
     cursor = page.cursor;
   }
   signal.throwIfAborted();
   Object.assign(listing, { items, edge: cursor === null ? null : items.at(-1)?.key ?? "", problem: "", loaded: true });
-  if (browser.chosen && isListed(browser.chosen.key)) {
+  if (browser.chosen && isListed(browser.chosen.key) && folderOf(browser.chosen.key) === null) {
     browser.chosen = items.find((item) => item.key === browser.chosen.key) ?? { ...browser.chosen, type: "delete" };
+  }
+}
+
+/* A delete may have emptied a folder, which only a scan can tell. A put during that scan keeps the folder. */
+async function dropEmptyFolders(signal, dropped) {
+  const { keyspace, delimiter } = listing.query;
+  for (; delimiter && !signal.aborted; await pause(FOLDER_CHECK_MS)) {
+    const doubted = listing.items.filter((one) => one.doubtedAt).sort((one, other) => one.doubtedAt - other.doubtedAt);
+    for (const folder of doubted.slice(0, FOLDER_CHECKS_MAX)) {
+      Object.assign(folder, { doubtedAt: 0, written: false });
+      const query = `prefix=${percent(folder.key)}&delimiter=${percent(delimiter)}&limit=1&keys_only=true`;
+      const page = await fetchJson(`/v1/kv/${encodeURIComponent(keyspace)}?${query}`, { signal });
+      if (folder.written || page.items.length || page.folders.length || page.cursor !== null) continue;
+      listing.items = listing.items.filter((one) => one !== folder);
+      changed();
+      dropped();
+    }
   }
 }
 
@@ -94,10 +123,16 @@ function isListed(key) {
 function takeChange(item) {
   if (item.key === browser.chosen?.key && item.mod_revision > browser.chosen.mod_revision) browser.chosen = item;
   changed();
-  if (!isListed(item.key)) return;
-  const { items } = listing, at = items.findLastIndex((one) => one.key < item.key) + 1, known = items[at]?.key === item.key;
+  const folder = folderOf(item.key), key = folder ?? item.key, deleted = item.type === "delete";
+  if (!isListed(key)) return;
+  const { items } = listing, at = items.findLastIndex((one) => one.key < key) + 1, known = items[at]?.key === key;
+  if (known && folder !== null) {
+    if (deleted) items[at].doubtedAt ||= performance.now();
+    else items[at].written = true;
+    return;
+  }
   if (known && items[at].mod_revision >= item.mod_revision) return;
-  items.splice(at, known ? 1 : 0, ...(item.type === "delete" ? [] : [item]));
+  items.splice(at, known ? 1 : 0, ...(deleted ? [] : [folder === null ? item : { key, folder: true }]));
   if (items.length > listing.pages * SCAN_LIMIT) {
     items.pop();
     listing.edge = items.at(-1).key;
