@@ -3,6 +3,7 @@ looked at through psutil."""
 
 from __future__ import annotations
 
+import json
 import os
 import queue
 import re
@@ -16,12 +17,14 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from urllib.request import urlopen
 
 import psutil  # type: ignore[import-untyped]
 import pytest
 
 from kvstore.cli.server import dev_processes
 from kvstore.cli.server.dev_processes import plan_nodes, temporary_data
+from kvstore.cli.server.dev_view import what_to_try
 from kvstore.system.child_process import describe_exit, environment
 from kvstore.testing.ports import PORTS
 
@@ -245,3 +248,19 @@ def test_a_node_restarted_by_hand_stops_before_its_data_is_removed(tmp_path):
         assert again.returncode == 0, log
         assert run.process.wait(WAIT_SECONDS) == 0
         assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 3])
+def test_a_kill_is_suggested_only_if_a_majority_survives_it(nodes: int, tmp_path: Path) -> None:
+    text = "\n".join(what_to_try(plan_nodes(nodes=nodes, port=7001, data=tmp_path, log_level="info")))
+    assert ("keep serving" in text, "kill" in text.replace(str(tmp_path), "")) == (nodes == 3, nodes == 3)
+    assert ("each node" in text) == (nodes > 1)
+
+
+def test_the_dashboard_of_a_single_node_may_edit_keys(tmp_path: Path) -> None:
+    with dev("--nodes", "1", temporary=tmp_path) as cluster:
+        cluster.wait_for("1 node, data in")
+        cluster.wait_for("The cluster is up")
+        with urlopen(f"http://127.0.0.1:{cluster.port}/v1/events", timeout=WAIT_SECONDS) as events:
+            hello = next(line for line in events if line.startswith(b"data:"))
+    assert json.loads(hello.removeprefix(b"data:"))["writes"] is True

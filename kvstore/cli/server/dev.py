@@ -21,6 +21,7 @@ import click
 from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.cli.cluster_status import NodeView, changes, node_view, shard_views
+from kvstore.cli.render import counted
 from kvstore.cli.server.dev_processes import (
     HOST,
     NodeProcess,
@@ -88,7 +89,8 @@ def dev(
             planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level, security=security, etcd=etcd)
             refuse_busy_ports(planned)
             kept = "" if data is None else ", kept"
-            code = asyncio.run(Dev(planned, title=f"kvstore dev: {nodes} nodes, data in {folder}{kept}").run())
+            title = f"kvstore dev: {counted(nodes, 'node')}, data in {folder}{kept}"
+            code = asyncio.run(Dev(planned, title=title).run())
     except StartRefused as refusal:
         click.echo(f"kvstore dev: {refusal}", err=True)
         code = 2

@@ -114,6 +114,7 @@ def plan_nodes(
             log_level,
             "--reserve-bytes",
             "0",  # a development cluster does not need 256 MiB of reserve per node
+            "--dashboard-writes",  # grants nothing: nodes listen on loopback only, and the API accepts writes anyway
             *security.flags(),
             *(f"--etcd-listen={one}" for one in listeners[place]),
         )

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 SHARDS_SHOWN_MAX = 12
+NODES_TO_SURVIVE = 3  # with fewer, the loss of one node leaves no majority
 
 
 class View(Protocol):
@@ -175,6 +176,7 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         curl += f" -H \"Authorization: Bearer $(grep -om1 '^[^#[:space:]][[:graph:]]*' {shlex.quote(str(token))})\""
         kvctl += f" --token-file {shlex.quote(str(token))}"
         options += f", token_file={str(token)!r}"
+    failure = f"  kill -9 {first.pid}    # {first.name}: the others keep serving; no acknowledged write is lost"
     return [
         "",
         "The cluster is up. In another terminal, try:",
@@ -186,7 +188,7 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         f"  {kvctl} get fruit",
         f"  {kvctl} status",
         f"  {kvctl} bench --workload mixed --duration 5",
-        f"  kill -9 {first.pid}    # {first.name}: the others keep serving; no acknowledged write is lost",
+        *([failure] if len(nodes) >= NODES_TO_SURVIVE else []),
         "",
         "From Python:",
         "",
@@ -195,7 +197,7 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         '      kv.put(b"fruit", b"pear")',
         '      print(kv.get(b"fruit"))',
         "",
-        f"Dashboard  {first.url}/    (the same on each node)",
+        f"Dashboard  {first.url}/" + ("    (the same on each node)" if len(nodes) > 1 else ""),
         f"Logs       {first.log.parent}/*.log",
         f"OpenAPI    {first.url}/openapi.json",
         f"Metrics    {first.url}/metrics",
