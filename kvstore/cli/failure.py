@@ -1,9 +1,9 @@
 """How a kvctl command fails: one line on stderr, with a hint, and an exit code that a script can act on.
 
-    0 done     1 refused or failed, certainly without effect     2 wrong usage     3 not found
-    4 conflict: the condition did not hold                        5 unknown outcome: it may have happened
-  130 interrupted (Ctrl-C)
+    0 done     1 refused or failed     2 wrong usage     3 not found
+    4 the condition did not hold       5 unknown outcome: it may have happened     130 interrupted (Ctrl-C)
 
+Invariant: after exit code 1, a single change was not applied. A command of many steps may have completed some.
 Invariant: exit code 5 is given exactly when an operation that changes data may have taken effect without an answer.
 """
 

@@ -33,6 +33,15 @@ class GuardedGroup(click.Group):
         sys.exit(FAILED)
 
 
+class _WholeWrites(io.BufferedWriter):
+    """For PYTHONUNBUFFERED, under which Python ignores a short write: a full disk would cut the output silently."""
+
+    def write(self, data: Any, /) -> int:
+        written = super().write(data)
+        self.flush()
+        return written
+
+
 def _prepare_streams() -> None:
     """Python sets a closed stream to None. Its replacement also keeps a socket from taking descriptor 0, 1 or 2."""
     # Standard input is opened for writing so that reads fail: it must not pass for an empty value.
@@ -41,6 +50,9 @@ def _prepare_streams() -> None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), mode))
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
+        if sys.stdout is sys.__stdout__ and isinstance(sys.stdout.buffer, io.FileIO):
+            whole = _WholeWrites(io.FileIO(sys.stdout.fileno(), "w", closefd=False))
+            sys.stdout = io.TextIOWrapper(whole, sys.stdout.encoding, sys.stdout.errors, write_through=True)
 
 
 def _discard_unwritable_output() -> None:

@@ -5,6 +5,8 @@ In JSON a bytes field `key` is written as `"key"` where it is UTF-8 and as `"key
 Invariant: `decode_line(encode_line(key, value)) == (key, value)` for all bytes.
 Invariant: `readable` gives printable text without line breaks, and different bytes never look the same.
 Invariant: what `typed` gives can be given to a command as a key, and is the same key there (`data.KEY`).
+Invariant: a lone value is escaped only for a terminal (`print_value`). A listing always is, since it needs its line
+           breaks and tabs as separators.
 """
 
 from __future__ import annotations
@@ -12,8 +14,10 @@ from __future__ import annotations
 import base64
 import json
 import re
+import sys
 from typing import Any
 
+import click
 import msgspec
 
 from kvstore.base.limits import TTL_MS_MAX
@@ -151,6 +155,11 @@ def readable(data: bytes) -> str:
     return "".join(_visible(character) for character in text)
 
 
+def print_value(data: bytes) -> None:
+    """Print a command's one result and a line break. A pipe or file gets the exact bytes, whatever its encoding."""
+    click.echo(readable(data) if sys.stdout.isatty() else data)
+
+
 def typed(key: bytes) -> str:
     """A key as one types it on the command line."""
     text = key.decode("utf-8", "surrogateescape")
@@ -162,6 +171,8 @@ def typed(key: bytes) -> str:
 def _visible(character: str) -> str:
     if 0xDC80 <= ord(character) <= 0xDCFF:  # a byte that is not UTF-8, kept by surrogateescape
         return f"\\x{ord(character) - 0xDC00:02x}"
+    if 0x80 <= ord(character) <= 0xFF and not character.isprintable():  # \xNN would look like such a byte
+        return f"\\u{ord(character):04x}"
     if character == "\\" or not character.isprintable():
         return character.encode("unicode_escape").decode()
     return character

@@ -14,7 +14,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -34,12 +33,19 @@ def print_json(value: Any) -> None:
 
 
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
+    import msgspec  # deferred, to keep --help fast
+
     try:
         data = msgspec.json.encode(value, enc_hook=str)
     except (TypeError, UnicodeEncodeError):  # a key of None, or a file name that is not UTF-8
         return json.dumps(value, default=str).encode()
     if pretty:
         data = msgspec.json.format(data)
+    return without_controls(data)
+
+
+def without_controls(data: bytes) -> bytes:
+    """The same JSON, safe for a terminal."""
     return _CONTROLS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), data)
 
 

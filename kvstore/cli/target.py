@@ -8,7 +8,6 @@ Invariant: `Target` is complete before a command runs, and `run` turns every sto
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import math
 import os
@@ -25,9 +24,12 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import to_json
+from kvstore.cli.render import note, to_json
+from kvstore.cli.startup import importing, skip_last_collection
 
 if TYPE_CHECKING:
+    import asyncio
+
     from kvstore.cli.rest import Rest
     from kvstore.client import Client
     from kvstore.client.credentials import Credentials
@@ -40,7 +42,7 @@ DEFAULT_ENDPOINTS = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 _READ_ONLY_COMMANDS = frozenset(
     ("get", "scan", "export", "take", "verify", "survey", "plan", "top", "doctor", "explain", "status", "members",
      "keyspaces", "shards", "routes", "operators", "settings", "list", "whoami", "count", "watch", "history",
-     "show")
+     "show", "ls", "stats", "dead", "report", "time", "can-stop", "check")
 )  # fmt: skip
 _CREDENTIAL_FILES = {
     "token_file": "File that holds the access token. [default: the token in KVCTL_TOKEN]",
@@ -90,7 +92,8 @@ class Target:
         return tuple(dict.fromkeys(self.credentials.url(one.rpartition("://")[2]) for one in self.addresses))
 
     def client(self) -> Client:
-        from kvstore.client import Client
+        with importing():
+            from kvstore.client import Client
 
         return self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
 
@@ -194,7 +197,8 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             metavar="SECONDS",
             callback=_set("timeout"),
             expose_value=False,
-            help="Timeout per operation, including retries. [default: 10; 70 for cluster changes]",
+            help="Timeout per operation, including retries. If given, it also ends a watch. "
+            "[default: 10; 70 for cluster changes]",
         ),
         *(
             click.option(
@@ -226,22 +230,37 @@ def kvctl_command(function: Callable[..., Coroutine[Any, Any, None]]) -> Callabl
 
 def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     """Run the body on a new event loop and map its errors to exit codes."""
+    with importing():
+        import asyncio  # deferred, to keep --help fast
+
+    skip_last_collection()
     try:
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_command_loop) as runner:
             runner.run(_as_coroutine(body))
+        sys.stdout.flush()  # exit code 0 also claims that the result was written
     except CommandFailed as failed:
+        if failed.exit_code == failure.UNKNOWN and _only_reads():
+            failed.exit_code = failure.FAILED
         stop(target, failed)
     except KVError as error:
-        stop(target, failure.from_error(error))
+        stop(target, failure.from_error(error, reading=_only_reads()))
     except KeyboardInterrupt:
         stop(target, CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED))
     except BrokenPipeError:
         sys.stderr.close()  # the reader has exited (kvctl scan | head): stay silent, also at exit
-        sys.exit(failure.FAILED)
+        sys.exit(failure.FAILED if _only_reads() else failure.UNKNOWN)
     except (click.ClickException, click.Abort, click.exceptions.Exit):
         raise
     except Exception as error:
         stop(target, _unhandled(error))
+
+
+def _only_reads() -> bool:
+    """Invariant: a command that changes no data never exits with 5; one that does never with 1 for lost output."""
+    context = click.get_current_context()
+    if context.command.name == "ttl":
+        return context.params["seconds"] is None and not context.params["remove"]
+    return context.command.name in _READ_ONLY_COMMANDS or bool(context.params.get("dry_run"))
 
 
 def _unhandled(error: Exception) -> CommandFailed:
@@ -259,7 +278,7 @@ def _unhandled(error: Exception) -> CommandFailed:
         hint = "Check the arguments and that the endpoints are kvstore nodes; KVCTL_TRACEBACK=1 prints details"
         failed = CommandFailed("UNEXPECTED", f"{type(error).__name__}: {error}", hint=hint)
     # Exit code 1 promises that nothing changed, but printing the result can fail after a write.
-    if click.get_current_context().command.name not in _READ_ONLY_COMMANDS:
+    if not _only_reads():
         failed.message += "; the command may have taken effect"
         failed.exit_code = failure.UNKNOWN
     return failed
@@ -282,8 +301,27 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     try:
         import uvloop
     except ImportError:
+        import asyncio
+
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
+
+
+def new_command_loop() -> asyncio.AbstractEventLoop:
+    """The loop of a kvctl command."""
+    loop = new_event_loop()
+    loop.set_exception_handler(_on_loop_error)
+    return loop
+
+
+def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """If a connection attempt is cancelled just as its TLS handshake ends, uvloop still writes to the closed socket.
+
+    That is common when CPU is short. The request has its own outcome, so the loop's traceback adds nothing.
+    """
+    is_tls = type(context.get("protocol")).__name__ == "SSLProtocol"  # uvloop does not export the class
+    if not (is_tls and isinstance(context.get("exception"), RuntimeError)):
+        loop.default_exception_handler(context)
 
 
 async def _as_coroutine(body: Callable[[], Awaitable[R]]) -> R:
@@ -293,5 +331,5 @@ async def _as_coroutine(body: Callable[[], Awaitable[R]]) -> R:
 def stop(target: Target, failed: CommandFailed) -> None:
     """Print the failure and exit."""
     line = to_json(failed.json()).decode() if target.json else failed.line()
-    click.echo(line, err=True)
+    note(line)  # an unwritable stderr must not change the exit code
     sys.exit(failed.exit_code)

@@ -44,9 +44,7 @@ def test_binary_values_and_keys(ctl: Kvctl) -> None:
     value = bytes(range(256))
     ctl("put", "@base64:AP8=", "-", stdin=value)
     assert ctl("get", "@base64:AP8=", "--raw").stdout_bytes == value
-    shown = ctl("get", "@base64:AP8=").stdout
-    assert shown.startswith("\\x00\\x01")
-    assert shown.removesuffix("\n").isprintable()
+    assert ctl("get", "@base64:AP8=").stdout_bytes == value + b"\n"
     assert ctl.json("get", "@base64:AP8=")["key_base64"] == "AP8="
     assert "\\x00\\xff" in ctl("scan").stdout
     ctl("put", "empty", "")

@@ -64,7 +64,7 @@ def test_unusable_standard_streams(ctl: Kvctl, command: str, code: int) -> None:
 def test_bad_arguments(ctl: Kvctl, tmp_path: Path) -> None:
     assert "use http://" in Kvctl(ctl.endpoints.replace("http:", "https:")).error("get", "a", exit_code=1)
     assert "not valid text" in ctl.error("keyspaces", "create", "\udcff", exit_code=2)
-    assert "bad argument" in ctl.error("shards", "scatter", "9" * 30, exit_code=2)
+    assert "positive integer" in ctl.error("shards", "scatter", "9" * 30, exit_code=1)
     assert "not base64" in ctl("get", "@base64:é", exit_code=2).stderr
     assert "not a number" in ctl("get", "a", "--timeout", "nan", exit_code=2).stderr
     assert "text encoding" in ctl("import", "-", "--encoding", "hex", exit_code=2).stderr

@@ -144,7 +144,7 @@ def test_a_key_group_that_is_too_large_is_named() -> None:
         "id": 7, "keyspace": "default", "leader": "n1", "approximate_bytes": 70 << 20, "indivisible": True,
         "large_group": {"name": "{a}", "name_base64": "e2F9", "bytes": 70 << 20},
     }  # fmt: skip
-    with recording_server([row], under="/v1/shards") as (url, _):
+    with recording_server([{"id": 1}, row], under="/v1/shards") as (url, _):
         shown = Kvctl(url)("shards")
     assert "70.0 MiB (one group)" in shown.stdout
     assert shown.stderr == "shard 7 holds the key group {a}, 70.0 MiB, which can't be split\n"

@@ -12,6 +12,7 @@ import pytest
 from kvstore.client import Unauthenticated
 from kvstore.meta.policy import Credential, Grant, Policy, hash_token
 from kvstore.testing import LocalCluster, ProcessCluster, ThreadedCluster
+from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl
 
@@ -41,6 +42,7 @@ def test_administrative_commands(tls: dict[str, Any]) -> None:
     with ThreadedCluster(root_tokens=(ROOT,), **tls) as cluster:
         cluster.sync_client().put("a", "1")
         ctl, root = Kvctl(cluster.address("n1")), ("--ca-file", "tls_ca", "--token-file", "root")
+        eventually(lambda: ctl("status", *root, exit_code=None).exit_code == 0)  # once the node has the access policy
         assert ctl.json("status", *root)["healthy"]
         assert "nodes alive" in ctl("doctor", *root, exit_code=None).stdout
         for command in ("whoami", "shards", "explain a", "top --once", "backup b.tar", "delete a", "restore b.tar"):

@@ -88,7 +88,7 @@ def test_one_command_corrects_the_time(set_clocks, sign, words):
         eventually(lambda: on_loop(cluster, all_replicas_know_the_time))  # leaders still move after the start
         set_clocks(0)
         eventually(lambda: reported(ctl) == [f"the store's time is 400d 0h {words} the nodes' clocks"])
-        assert f"400d 0h {words}" in ctl("time").stdout
+        assert f"400d 0h {words}" in ctl("time", exit_code=1).stdout
         # A shard without an entry since its election follows clocks that step forward.
         offsets = r"345\d{5}s \(400d 0h\)" if sign > 0 else r"-345\d{5}s \(400d 0h\)|0s"
         assert re.search(f"to an offset of ({offsets})", ctl("time", "correct").stdout)

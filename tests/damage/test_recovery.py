@@ -207,7 +207,7 @@ def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(
         ctl = Kvctl(",".join(map(cluster.address, others)))
         eventually(lambda: "alive" not in [one["state"] for one in ctl.json("members") if one["name"] == holder])
         ctl("node", "remove", holder, "--yes")
-        eventually(lambda: "without a running replica: keyspace single" in ctl("status").stderr)
+        eventually(lambda: "without a running replica: keyspace single" in ctl("status", exit_code=None).stderr)
         for name in others:
             cluster.stop(name)
 
@@ -217,8 +217,8 @@ def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(
 
         for name in others:  # which now know no route to the shard
             cluster.start(name)
-        eventually(lambda: all(one["leader"] for one in ctl.json("status")["shards"]))
-        assert ctl.json("status")["healthy"] is False
+        eventually(lambda: "some keys have no running replica" in ctl("status", exit_code=None).stderr)
+        assert '"healthy":false' in ctl("status", "-o", "json", exit_code=1).stdout
         assert "some keys of keyspace single have no replica" in ctl("doctor", exit_code=1).stdout
 
 

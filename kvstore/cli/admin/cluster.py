@@ -39,6 +39,7 @@ from kvstore.cli.render import bytes_text, columns, duration_text, note, print_j
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+from kvstore.cli.threads import confirm
 
 CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
 REMOVAL_SECONDS = 3_600.0  # the other copies of the node's replicas are read first
@@ -60,11 +61,48 @@ def _list(content: Any, name: str) -> list[dict[str, Any]]:
 @click.command()
 @kvctl_command
 async def status(target: Target) -> None:
-    """Show node health and shard leaders."""
+    """Show node health and shard leaders.
+
+    Exits with 0 if the cluster serves: every shard has a leader, and an endpoint is ready. Otherwise exits with 1. A
+    cluster can serve while a node is down; kvctl doctor fails on any problem.
+    """
     async with target.rest(seconds=STATUS_SECONDS) as rest:
         reached = await reach_all(rest)
         views = [_view_of(one) for one in reached]
         shards = await _with_unasked_leaders(rest, views)
+    outage = await _outage(target, views, shards)
+    _print_status(target, reached, views, shards, serving=not outage)
+    if outage:
+        raise CommandFailed("UNAVAILABLE", f"the cluster is not ready: {outage}", hint="kvctl doctor shows the causes")
+
+
+async def _outage(target: Target, views: Sequence[NodeView], shards: Sequence[ShardView]) -> str:
+    """Why the cluster does not serve, or "".
+
+    Invariant: "" rests on reads, which /readyz makes. A leader may not have noticed yet that it lost its majority.
+    """
+    if not shards:
+        return "no node reports a shard"
+    if not all(shard.leader for shard in shards):
+        return "not every shard has a leader"
+    if incomplete_keyspaces(view.raw for view in views):
+        return "some keys have no running replica"
+    async with target.rest() as rest:
+        rest.endpoints = tuple(sorted(rest.endpoints, key=lambda url: not _answered(url, views)))
+        try:
+            await rest.get("/readyz")
+        except CommandFailed as failed:
+            return failed.message
+    return ""
+
+
+def _answered(url: str, views: Sequence[NodeView]) -> bool:
+    return any(view.raw and view.address == url.partition("://")[2] for view in views)
+
+
+def _print_status(
+    target: Target, reached: Sequence[Reached], views: Sequence[NodeView], shards: Sequence[ShardView], *, serving: bool
+) -> None:
     statuses = [one.status for one in reached]
     replacing = [one.name for one in reached if not one.status and is_replacing(one.member, statuses)]
     unchecked = [one.name for one in reached if not one.status]
@@ -77,11 +115,12 @@ async def status(target: Target) -> None:
     behind = [name for name in lagging(views) if name not in damaged]
     swollen = [view.name for view in views if is_beyond_budget(view.raw)]
     has_trouble = unchecked or damaged or unhealthy or incomplete or isolated or behind or swollen
-    healthy = not has_trouble and bool(shards) and all(shard.leader for shard in shards)
+    healthy = serving and not has_trouble
     if target.json:
         print_json(
             {
                 "healthy": healthy,
+                "serving": serving,
                 "unchecked": unchecked,
                 "cluster": next((view.raw["cluster_id"] for view in views if "cluster_id" in view.raw), None),
                 "nodes": [_node_json(view, one.member) for view, one in zip(views, reached, strict=True)],
@@ -263,7 +302,10 @@ def _seconds(milliseconds: Any) -> float | None:
 @click.group(invoke_without_command=True)
 @click.pass_context
 def shards(context: click.Context) -> None:
-    """List, split, merge or move shards."""
+    """List, split, merge or move shards.
+
+    The list exits with 1 if it lacks a shard, because none of that shard's nodes answered.
+    """
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _list_shards(target))
@@ -274,10 +316,17 @@ shards.add_command(scatter)
 
 async def _list_shards(target: Target) -> None:
     async with target.rest() as rest:
-        rows = await _all_shards(rest)
+        rows, missing = await _all_shards(rest)
     if target.json:
         print_json(rows)
-        return
+    else:
+        _print_shards(rows)
+    if missing:
+        message = f"the list lacks shard {', '.join(map(str, missing))}: no node with a replica answered"
+        raise CommandFailed("INCOMPLETE", message, hint="kvctl status shows the nodes", fields={"missing": missing})
+
+
+def _print_shards(rows: Sequence[dict[str, Any]]) -> None:
     print_table(
         ("SHARD", "KEYSPACE", "START", "END", "EPOCH", "LEADER", "REPLICAS", ">SIZE", ">LOAD"),
         [
@@ -305,12 +354,16 @@ async def _list_shards(target: Target) -> None:
             note(f"shard {row['id']} holds the key group {name}, {bytes_text(group['bytes'])}, which can't be split")
 
 
-async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
-    """Merge all nodes' shard lists, preferring the leader's row. A node lists only its own replicas."""
+async def _all_shards(rest: Rest) -> tuple[list[dict[str, Any]], list[int]]:
+    """Merge all nodes' shard lists, preferring the leader's row. A node lists only its own replicas.
+
+    Also returns the ids that the routes have and the lists lack, if a node did not answer.
+    """
     members = await reach_all(rest)
     answers = await asyncio.gather(*(member.shards(rest) for member in members))
     if all(answer is None for answer in answers):
-        return _list(await rest.get("/v1/shards"), "shards")  # raises a descriptive error
+        rows = _list(await rest.get("/v1/shards"), "shards")  # raises a descriptive error
+        return rows, await _unlisted(rest, {row["id"] for row in rows})
     best: dict[int, tuple[tuple[int, int, int, bool], dict[str, Any]]] = {}
     for member, answer in zip(members, answers, strict=True):
         if answer is None and member.state != DOWN:
@@ -321,7 +374,13 @@ async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
             rank = (int(row.get("term", 0)), epoch.get("version", 0), epoch.get("conf", 0), is_leader)
             if row["id"] not in best or rank > best[row["id"]][0]:
                 best[row["id"]] = (rank, row)
-    return [row for _, (_, row) in sorted(best.items())]
+    missing = await _unlisted(rest, set(best)) if None in answers else []
+    return [row for _, (_, row) in sorted(best.items())], missing
+
+
+async def _unlisted(rest: Rest, listed: set[int]) -> list[int]:
+    routes = _list(await rest.get("/v1/routes"), "shards")
+    return sorted({META_SHARD, *(row["id"] for row in routes)} - listed)
 
 
 def _epoch(epoch: Any) -> str:
@@ -504,7 +563,7 @@ async def node_remove(target: Target, name: str, host: bool, yes: bool) -> None:
             which = f" ({ids[0][:ID_DIGITS]})" if len(ids) == 1 else ""
         known = len(ids) == 1  # gossip may also list a former node while the member records are unavailable
         if not yes and sys.stdin.isatty():
-            click.confirm(f"Permanently remove {name}{which}?", abort=True, err=True)
+            await confirm(f"Permanently remove {name}{which}?")
         answer = await rest.change("DELETE", path + (f"?node_id={ids[0]}" if known else ""))
     _done(target, answer, f"removed {', '.join(answer['nodes']) or 'nothing' if host else name}")
 

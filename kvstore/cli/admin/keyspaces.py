@@ -20,6 +20,7 @@ from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import bytes_text, duration_text, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+from kvstore.cli.threads import confirm
 
 CHANGE_SECONDS = 20.0
 _SIZE = re.compile(r"([0-9]{1,16}(?:\.[0-9]{1,9})?) ?(?:([KMGT])(I?))?B?", re.ASCII | re.IGNORECASE)
@@ -238,7 +239,7 @@ async def delete(target: Target, name: str, yes: bool) -> None:
     The name can be used again at once. The default keyspace cannot be deleted.
     """
     if not yes:
-        click.confirm(f"Permanently delete keyspace {name!r} and all its keys?", abort=True, err=True)
+        await confirm(f"Permanently delete keyspace {name!r} and all its keys?")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("DELETE", f"/v1/keyspaces/{quote(name, safe='')}")
     if target.json:

@@ -186,7 +186,7 @@ def _show_settings(target: Target, rows: list[dict[str, Any]], *, single: bool) 
 
 
 def _value_text(value: Any) -> str:
-    return str(value).lower() if isinstance(value, bool) else f"{value:g}" if isinstance(value, float) else str(value)
+    return str(value).lower() if isinstance(value, bool) else str(value).removesuffix(".0")
 
 
 # ----------------------------------------------------------------------------------------------------------- drain
@@ -216,7 +216,7 @@ async def drain(target: Target, name: str, host: bool, wait: bool, wait_max: flo
     """Move all leaders, then all replicas, off a node or host.
 
     The node remains a member and keeps serving requests, but receives no replicas until `kvctl node undrain`. Clients
-    see no errors.
+    see no errors. With --wait, exits with 1 if --wait-max runs out, and with 4 if the drain is cancelled.
     """
     path = f"{path_of(name, host=host)}/drain"
     if wait_max is not None and not wait:
@@ -260,7 +260,8 @@ async def _watch(
                 raise
             continue
         if not progress.get("draining"):
-            raise CommandFailed("CONFLICT", "the drain was cancelled", hint="restart it with kvctl node drain NAME")
+            hint = "restart it with kvctl node drain NAME"
+            raise CommandFailed("CONFLICT", "the drain was cancelled", hint=hint, exit_code=failure.CONFLICT)
     return progress
 
 

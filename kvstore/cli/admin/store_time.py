@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
 
+from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.render import duration_text, print_json
 from kvstore.cli.target import Target, kvctl_command, run, target_of
@@ -20,7 +22,10 @@ def _parse_offset(text: str) -> int:
 @click.group(invoke_without_command=True, short_help="Show or correct the store's time.")
 @click.pass_context
 def time(context: click.Context) -> None:
-    """Compare the store's time in every shard with the nodes' clocks, or correct it."""
+    """Compare the store's time in every shard with the nodes' clocks, or correct it.
+
+    The comparison exits with 0 only if every shard was measured and follows the clocks, and otherwise with 1.
+    """
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _show(target))
@@ -28,7 +33,10 @@ def time(context: click.Context) -> None:
 
 async def _show(target: Target) -> None:
     async with target.rest() as rest:
-        _print(target, await rest.get("/v1/time"))
+        state = await rest.get("/v1/time")
+    _print(target, state)
+    if not state["right"]:
+        sys.exit(failure.FAILED)
 
 
 @time.command(epilog="\b\nExamples:\n  kvctl time\n  kvctl time correct")

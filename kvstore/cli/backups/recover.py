@@ -22,6 +22,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.threads import confirm
 from kvstore.recovery.carry_out import carry_out, check_plan
 from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
 from kvstore.recovery.inspection import inspected_node
@@ -187,7 +188,7 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
             if dry_run:
                 note(f"nothing was changed in {directory}")
                 return
-            click.confirm(f"Irreversibly modify {directory}?", abort=True, err=True)
+            await confirm(f"Irreversibly modify {directory}?")
         async with stopped_node(directory) as node:
             if yes:
                 _print_part(target, plan, node)

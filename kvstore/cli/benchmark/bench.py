@@ -19,6 +19,7 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import VALUE_BYTES_MAX
+from kvstore.cli import failure
 from kvstore.cli.benchmark.generator import TICK_SECONDS, Generator, Setup, first_error
 from kvstore.cli.benchmark.histogram import Histogram
 from kvstore.cli.benchmark.load import Tally
@@ -115,7 +116,10 @@ Generators = Sequence[Generator | ChildGenerator]
 async def bench(
     target: Target, workload: str, distribution: str | None, load: bool, keep: bool, **numbers: Any
 ) -> None:
-    """Measure throughput and latency."""
+    """Measure throughput and latency.
+
+    Errors are counted in the report. Exits with 1 if no operation succeeded, or the keys could not be deleted.
+    """
     chosen = WORKLOADS[workload]
     setup = Setup(workload=workload, distribution=distribution or chosen.distribution, **numbers)
     if setup.processes > setup.clients:
@@ -129,12 +133,13 @@ async def bench(
                     await _load_keys(generators, setup)
                 tally = await _measure(generators, setup)
         finally:
-            if not keep:
-                await _remove_keys(client, setup)
+            is_clean = keep or await _remove_keys(client, setup)
     if target.json:
         print_json(report(setup, tally))
     else:
         _print_report(setup, tally)
+    if not (tally.operations and is_clean):
+        sys.exit(failure.FAILED)
 
 
 @contextlib.asynccontextmanager
@@ -165,8 +170,8 @@ async def _load_keys(generators: Generators, setup: Setup) -> None:
             progress.advance(keys=loaded - before, position=0)
 
 
-async def _remove_keys(client: Client, setup: Setup) -> None:
-    """Delete the preloaded range in parallel, then any keys inserted after it."""
+async def _remove_keys(client: Client, setup: Setup) -> bool:
+    """Delete the preloaded range in parallel, then any keys inserted after it. Returns whether all are gone."""
     if sys.stderr.isatty():
         note("removing the keys ...")
     bounds = [key_of(setup.keys * part // REMOVERS) for part in range(REMOVERS + 1)]
@@ -176,9 +181,11 @@ async def _remove_keys(client: Client, setup: Setup) -> None:
         await client.delete_range(prefix=KEY_PREFIX)
     except KVError as error:
         note(f"kvctl: benchmark keys were not deleted: {error.message}; {by_hand}")
+        return False
     except asyncio.CancelledError:
         note(f"kvctl: benchmark keys were not deleted; {by_hand}")
         raise
+    return True
 
 
 async def _measure(generators: Generators, setup: Setup) -> Tally:

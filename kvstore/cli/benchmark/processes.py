@@ -20,7 +20,7 @@ from kvstore.cli import failure
 from kvstore.cli.benchmark.generator import Generator, Setup, first_error
 from kvstore.cli.benchmark.load import Tally
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.target import OPERATION_SECONDS, Target, new_event_loop
+from kvstore.cli.target import OPERATION_SECONDS, Target, new_command_loop
 from kvstore.cli.threads import in_daemon_thread
 
 LENGTH_BYTES = 4
@@ -112,7 +112,7 @@ async def _stop(process: Process, seconds: float) -> None:
 
 def main() -> None:
     # A KVError here is that of a preload whose failure was already sent, or that nobody waits for.
-    with contextlib.suppress(BrokenPipeError, KVError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+    with contextlib.suppress(BrokenPipeError, KVError), asyncio.Runner(loop_factory=new_command_loop) as runner:
         runner.run(_serve())
 
 

@@ -15,7 +15,8 @@ from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_ru
 from kvstore.cli.coordination.workflows_text import print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, print_json, visible
+from kvstore.cli.records import print_value
+from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.runs import control, json_numbers, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
@@ -88,7 +89,10 @@ async def start(target: Target, name: str, run_id: str | None, arguments: list[A
     """
     async with _connect(target) as (client, runs):
         run_id = await runs.start(name, *arguments or (), id=run_id, **options)
-        _print(target, {"id": run_id, "name": name}, visible(run_id))
+        if target.json:
+            print_json({"id": run_id, "name": name})
+        else:
+            print_value(run_id.encode())
         await _warn_without_worker(target, client, run_id)
 
 

@@ -16,6 +16,7 @@ import click
 
 from kvstore.base.errors import Code, KVError
 from kvstore.cli import failure
+from kvstore.cli.records import readable
 from kvstore.cli.render import counted, note, print_json, print_table, visible
 from kvstore.cli.target import Target
 from kvstore.cli.threads import confirm
@@ -83,12 +84,12 @@ async def change_runs(target: Target, client: Client, selection: Selection, acti
         if target.json:
             _print_document(rows, selection)
         else:
-            table = [(visible(row.id), visible(row.name), row.status) for row in rows]
+            table = [(readable(row.id.encode()), readable(row.name.encode()), row.status) for row in rows]
             print_table(("ID", "WORKFLOW", "STATUS"), table, empty="no runs match")
         return
     if not selection.yes:
         for row in rows[:PREVIEW_RUNS]:
-            note(f"{visible(row.id)}  {visible(row.name)}  {row.status}")
+            note(f"{readable(row.id.encode())}  {readable(row.name.encode())}  {row.status}")
         if len(rows) > PREVIEW_RUNS:
             note(f"and {len(rows) - PREVIEW_RUNS:,} more, which --dry-run lists")
         await confirm(action.question.format(counted(len(rows), "run")))
@@ -98,7 +99,9 @@ async def change_runs(target: Target, client: Client, selection: Selection, acti
             batch = rows[start : start + PARALLEL]
             errors += filter(None, await asyncio.gather(*(_change(client, row, statuses, action) for row in batch)))
             for row in () if target.json else batch:
-                click.echo(visible(f"{row.id}: {row.outcome}" + (f": {row.error}" if row.error else "")))
+                click.echo(
+                    visible(f"{readable(row.id.encode())}: {row.outcome}" + (f": {row.error}" if row.error else ""))
+                )
             if any(error.code not in _OF_ONE_RUN for error in errors[-PARALLEL:]):
                 break
     finally:

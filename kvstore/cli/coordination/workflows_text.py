@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from kvstore.cli.records import readable
 from kvstore.cli.render import duration_text, note, print_table, to_json, visible
 from kvstore.runs import views
 from kvstore.runs.limits import TIME_MAX
@@ -18,8 +19,8 @@ CELL_CHARACTERS_MAX = 80
 def print_runs(runs: list[views.RunInfo]) -> None:
     rows = [
         (
-            visible(run.id),
-            visible(run.name),
+            readable(run.id.encode()),
+            readable(run.name.encode()),
             run.status,
             _time(run.created_at),
             _duration(run.created_at, run.finished_at),

@@ -1,6 +1,6 @@
 """Key commands: put, get, delete, cas, incr, scan, count and delete-range.
 
-Invariant: `get --raw` writes the exact bytes. Other output is escaped, so a value cannot control the terminal.
+Invariant: a value reaches a terminal unescaped only with `get --raw`. A pipe gets the exact bytes from any `get`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_time, parse_ttl
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
+from kvstore.cli.records import AS_BASE64, field, print_value, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
+from kvstore.cli.threads import confirm
 from kvstore.operations import Found, Item, Mismatch
 
 if TYPE_CHECKING:
@@ -142,13 +143,20 @@ async def put(
         click.echo(f"ok, revision {revision}")
 
 
-@click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl get fruit\n  kvctl get config/app --raw > app.toml")
+@click.command(
+    epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl get fruit\n  kvctl get user/42 | jq .name\n"
+    "  kvctl get config/app --raw > app.toml"
+)
 @click.argument("key", type=KEY)
-@click.option("--raw", is_flag=True, help="Print the exact bytes, without escaping or a newline.")
+@click.option("--raw", is_flag=True, help="Add no line break, and do not escape for a terminal.")
 @click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Read the value as of revision N.")
 @kvctl_command
 async def get(target: Target, key: bytes, raw: bool, revision: int | None) -> None:
-    """Print the value of KEY. Exits with 3 if the key does not exist."""
+    """Print the value of KEY. Exits with 3 if the key does not exist.
+
+    A pipe or file gets the exact bytes, followed by one line break. On a terminal, backslashes and control characters
+    are escaped.
+    """
     async with target.client() as client:
         found = await reading(client.get_record(key, revision=revision))
     if found is None:
@@ -159,7 +167,7 @@ async def get(target: Target, key: bytes, raw: bool, revision: int | None) -> No
     elif target.json:
         print_json(record(key, found))
     else:
-        click.echo(readable(found.value))
+        print_value(found.value)
 
 
 def no_such_key(key: bytes, revision: int | None = None) -> CommandFailed:
@@ -377,7 +385,7 @@ async def delete_range(
         note(f"warning: an empty {'range bound' if prefix is None else 'prefix'} selects every key; use --all for that")
     if not yes:
         which = f"of the keyspace {target.keyspace}" if unbounded else _which(prefix, start, end)
-        click.confirm(f"Delete all keys {which}?", abort=True, err=True)
+        await confirm(f"Delete all keys {which}?")
     async with target.client() as client:
         if unbounded:
             deleted = await client.delete_range(all=True)

@@ -7,6 +7,7 @@ Invariant: an event is one line, flushed before the next event is taken. The res
 from __future__ import annotations
 
 import asyncio
+import math
 import select
 import sys
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,7 @@ from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY, check_range, range_options
 from kvstore.cli.records import field, readable, record
-from kvstore.cli.render import note, to_json
+from kvstore.cli.render import counted, note, to_json
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ PIPE_CHECK_SECONDS = 0.25
 @click.command(
     epilog=BYTES_HELP + "\n\n\b\nExamples:\n"
     "  kvctl watch config/app --limit 1            wait for the next change\n"
+    "  kvctl watch done --limit 1 --timeout 60     wait for at most a minute\n"
     "  kvctl watch --prefix user/ --initial        list the keys, then follow them\n"
     "  kvctl watch --prefix user/ -o json          one JSON object per line, with a resume token\n"
     "  kvctl watch --prefix user/ --resume TOKEN"
@@ -55,6 +57,8 @@ async def watch(
 
     Watches KEY, a prefix, a range, or by default the whole keyspace. Each line has the event type, revision, key and
     value, separated by tabs. The watch continues through node failures until Ctrl-C.
+
+    With --timeout, it exits with 4 after that many seconds in total, unless --limit was reached.
     """
     check_range(prefix=prefix, start=start, end=end)
     if key is not None and (prefix, start, end) != (None, None, None):
@@ -66,18 +70,22 @@ async def watch(
             target.client() as client,
             client.watch(key, prefix=prefix, start=start, end=end, **options) as events,
         ):
-            await _follow(events, limit, as_json=target.json)
+            await _follow(events, limit, target.timeout, as_json=target.json)
     except KVError as error:
         raise failure.from_error(error, reading=True) from None
 
 
-async def _follow(events: Watch, limit: int | None, *, as_json: bool) -> None:
+async def _follow(events: Watch, limit: int | None, seconds: float | None, *, as_json: bool) -> None:
     if not as_json:
         note("watching; press Ctrl-C to stop")
-    printed = 0
+    now = asyncio.get_running_loop().time
+    printed, deadline = 0, now() + (seconds or math.inf)
     try:
         while printed != limit:
-            event = await events.next(PIPE_CHECK_SECONDS)
+            if (left := deadline - now()) <= 0:
+                message = f"--timeout ended the watch after {seconds:g} s and {counted(printed, 'event')}"
+                raise _resumable(CommandFailed("WATCH_TIMEOUT", message, exit_code=failure.CONFLICT), events)
+            event = await events.next(min(left, PIPE_CHECK_SECONDS))
             if event is not None:
                 click.echo(to_json(_fields(event)) if as_json else _line(event))
                 printed += event.type != "progress"

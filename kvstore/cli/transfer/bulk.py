@@ -30,7 +30,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import Progress
 from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
-from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.render import counted, note, print_json, without_controls
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.threads import in_daemon_thread
@@ -314,7 +314,7 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 async def import_command(
     target: Target, file: str | None, from_line: int, skip_bad: bool, prefix: bytes | None, resume: bool, **flags: Any
 ) -> None:
-    """Import keys and values from a file, an etcd snapshot or a live etcd.
+    """Import keys from a file, an etcd snapshot or a live etcd.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
     If a key is repeated, its last record wins.
@@ -396,7 +396,7 @@ async def export_command(
                     target.client() as client,
                     contextlib.aclosing(_timed_items(client, prefix, start, end, at)) as items,
                 ):
-                    keys = await _export(items, write)
+                    keys = await _export(items, _for_terminal(write) if _is_terminal(file) else write)
     except OSError as error:
         if isinstance(error, BrokenPipeError) and is_stdout(file):
             raise
@@ -408,6 +408,14 @@ async def export_command(
     note(f"exported {counted(keys, 'key')} in {seconds:.1f} s")
 
 
+def _is_terminal(file: str) -> bool:
+    return is_stdout(file) and sys.stdout.isatty()
+
+
+def _for_terminal(write: Callable[[bytes], object]) -> Callable[[bytes], object]:
+    return lambda line: write(without_controls(line))
+
+
 @contextlib.contextmanager
 def _marking_failure(file: str, write: Callable[[bytes], object]) -> Iterator[None]:
     """A pipe hides the exit code, and its reader would take what it got, even nothing, for a whole export."""
@@ -415,7 +423,7 @@ def _marking_failure(file: str, write: Callable[[bytes], object]) -> Iterator[No
         yield
     except BaseException:
         with contextlib.suppress(OSError):
-            if not (is_stdout(file) and sys.stdout.isatty()):
+            if not _is_terminal(file):
                 write(f"{EXPORT_FAILED}\n".encode())
         raise
 
