@@ -68,7 +68,7 @@ def test_no_module_is_dead() -> None:
         parent = rf"from {re.escape(package)} import (\([^)]*|[^\n]*)\b{stem}\b"
         pattern = re.compile(rf"from {re.escape(name)} import|import {re.escape(name)}\b|{parent}")
         used = any(pattern.search(text) for other, text in texts.items() if other != name and stem in text)
-        if not used and f'": "{name.removeprefix("kvstore.cli.")}:' not in texts["kvstore.cli.main"]:
+        if not used and f'": ("{name.removeprefix("kvstore.cli.")}:' not in texts["kvstore.cli.main"]:
             dead.append(name)
     assert not dead, dead
 

@@ -11,54 +11,81 @@ import click
 
 from kvstore import __version__
 from kvstore.cli.guard import GuardedGroup
+from kvstore.cli.startup import importing
 from kvstore.cli.target import target_options
 
-KVSTORE = {"serve": "server.serve:serve", "dev": "server.dev:dev", "worker": "server.worker:worker"}
-KVCTL = {
-    "put": "keys.data:put",
-    "get": "keys.data:get",
-    "delete": "keys.data:delete",
-    "cas": "keys.data:cas",
-    "incr": "keys.data:incr",
-    "ttl": "keys.ttl:ttl",
-    "txn": "keys.txn:txn",
-    "lease": "coordination.lease:lease",
-    "scan": "keys.data:scan",
-    "count": "keys.data:count",
-    "watch": "keys.watch:watch",
-    "history": "keys.history:history",
-    "delete-range": "keys.data:delete_range",
-    "lock": "coordination.lock:lock",
-    "queue": "coordination.queue:queue",
-    "workflows": "coordination.workflows:workflows",
-    "import": "transfer.bulk:import_command",
-    "export": "transfer.bulk:export_command",
-    "backup": "backups.backup:backup",
-    "archive": "backups.archive:archive",
-    "restore": "backups.restore:restore",
-    "rewind": "backups.rewind:rewind",
-    "recover": "backups.recover:recover",
-    "top": "diagnosis.top:top",
-    "doctor": "diagnosis.doctor:doctor",
-    "check": "diagnosis.check:check",
-    "explain": "diagnosis.explain:explain",
-    "whoami": "admin.tokens:whoami",
-    "status": "admin.cluster:status",
-    "members": "admin.cluster:members",
-    "keyspaces": "admin.keyspaces:keyspaces",
-    "tokens": "admin.tokens:tokens",
-    "shards": "admin.cluster:shards",
-    "routes": "admin.cluster:routes",
-    "operators": "admin.placement:operators",
-    "node": "admin.cluster:node",
-    "defrag": "admin.defrag:defrag",
-    "replicas": "admin.cluster:replicas",
-    "settings": "admin.placement:settings",
-    "time": "admin.store_time:time",
-    "certs": "admin.certs:certs",
-    "bench": "benchmark.bench:bench",
+Sections = Mapping[str, Mapping[str, tuple[str, str]]]
+"""The headings of --help, and under each a command's module and attribute, and its summary.
+
+Invariant: a summary repeats the command's own short help (tests/cli/test_help), so that --help imports no command.
+"""
+
+KVSTORE: Sections = {
+    "Commands": {
+        "serve": ("server.serve:serve", "Run one node of the store, or several as one host."),
+        "dev": ("server.dev:dev", "Run a local development cluster."),
+        "worker": ("server.worker:worker", "Execute the workflows of one or more Python modules."),
+    },
 }
-"""Each command's module and attribute, in --help order."""
+KVCTL: Sections = {
+    "Keys": {
+        "get": ("keys.data:get", "Print the value of KEY."),
+        "put": ("keys.data:put", "Store VALUE under KEY."),
+        "delete": ("keys.data:delete", "Delete KEY."),
+        "cas": ("keys.data:cas", "Compare and set."),
+        "incr": ("keys.data:incr", "Atomically add to a counter and print its new value."),
+        "ttl": ("keys.ttl:ttl", "Print, set or remove the time to live of KEY."),
+        "txn": ("keys.txn:txn", "Run a transaction from a JSON file or standard input."),
+    },
+    "Ranges and changes": {
+        "ls": ("keys.ls:ls", "List the keys and folders under a prefix."),
+        "scan": ("keys.data:scan", "List keys with their values."),
+        "count": ("keys.data:count", "Count the keys of a keyspace or a range."),
+        "delete-range": ("keys.data:delete_range", "Delete all keys in a range."),
+        "watch": ("keys.watch:watch", "Print changes as they happen."),
+        "history": ("keys.history:history", "List the recent changes of KEY or a range, newest first."),
+    },
+    "Coordination": {
+        "lease": ("coordination.lease:lease", "Grant, renew, inspect and revoke leases."),
+        "lock": ("coordination.lock:lock", "Run a command while holding a lock."),
+        "queue": ("coordination.queue:queue", "Add and count queue messages, and handle dead letters."),
+        "workflows": ("coordination.workflows:workflows", "Start, inspect and control workflow runs."),
+    },
+    "Backup and transfer": {
+        "import": ("transfer.bulk:import_command", "Import keys from a file, an etcd snapshot or a live etcd."),
+        "export": ("transfer.bulk:export_command", "Export a keyspace or a range to a file."),
+        "backup": ("backups.backup:backup", "Back up the cluster, or verify a backup."),
+        "archive": ("backups.archive:archive", "Back up continuously, for restores to a point in time."),
+        "restore": ("backups.restore:restore", "Restore a backup or an archive into empty or new keyspaces."),
+        "rewind": ("backups.rewind:rewind", "Return a range of keys to an earlier time."),
+        "recover": ("backups.recover:recover", "Recover offline from permanent quorum loss."),
+    },
+    "Monitoring": {
+        "status": ("admin.cluster:status", "Show node health and shard leaders."),
+        "doctor": ("diagnosis.doctor:doctor", "Diagnose problems and suggest next steps."),
+        "top": ("diagnosis.top:top", "Monitor the cluster live."),
+        "check": ("diagnosis.check:check", "Verify that replicas hold the same data."),
+        "explain": ("diagnosis.explain:explain", "Show a key's shard, replicas and latency."),
+        "bench": ("benchmark.bench:bench", "Measure throughput and latency."),
+    },
+    "Cluster": {
+        "members": ("admin.cluster:members", "List the cluster's members and their states."),
+        "node": ("admin.cluster:node", "Drain, check or remove a node or host."),
+        "shards": ("admin.cluster:shards", "List, split, merge or move shards."),
+        "replicas": ("admin.cluster:replicas", "Add or remove the replicas of a shard."),
+        "routes": ("admin.cluster:routes", "Show the leader of each key range."),
+        "operators": ("admin.placement:operators", "List or cancel placement operators."),
+        "settings": ("admin.placement:settings", "Show or change placement settings."),
+        "defrag": ("admin.defrag:defrag", "Return the space of deleted data to the file system."),
+        "time": ("admin.store_time:time", "Show or correct the store's time."),
+    },
+    "Access and setup": {
+        "keyspaces": ("admin.keyspaces:keyspaces", "List the keyspaces with their usage, or manage one."),
+        "tokens": ("admin.tokens:tokens", "Create, list, update, rotate and revoke credentials."),
+        "whoami": ("admin.tokens:whoami", "Show your name, role and grants."),
+        "certs": ("admin.certs:certs", "Create TLS certificates."),
+    },
+}
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
@@ -66,9 +93,10 @@ CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 class Program(GuardedGroup):
     """Imports commands on demand, to keep startup fast."""
 
-    def __init__(self, *arguments: Any, places: Mapping[str, str], **options: Any) -> None:
+    def __init__(self, *arguments: Any, sections: Sections, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._places = places
+        self._sections = sections
+        self._places = {name: place for section in sections.values() for name, (place, _) in section.items()}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._places)
@@ -77,8 +105,15 @@ class Program(GuardedGroup):
         module, _, name = self._places.get(cmd_name, "").partition(":")
         if not name:
             return None
-        command: click.Command = getattr(importlib.import_module(f"kvstore.cli.{module}"), name)
+        with importing():
+            command: click.Command = getattr(importlib.import_module(f"kvstore.cli.{module}"), name)
         return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self._places))  # aligns the summaries of all sections
+        for heading, section in self._sections.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in section.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -91,7 +126,7 @@ class Program(GuardedGroup):
         return super().resolve_command(ctx, args)
 
 
-@click.group(cls=Program, places=KVSTORE, context_settings=CONTEXT)
+@click.group(cls=Program, sections=KVSTORE, context_settings=CONTEXT)
 @click.version_option(__version__, prog_name="kvstore")
 def kvstore() -> None:
     """A sharded, strongly consistent, Raft-replicated key-value store.
@@ -102,10 +137,11 @@ def kvstore() -> None:
 
 @click.group(
     cls=Program,
-    places=KVCTL,
+    sections=KVCTL,
     context_settings=CONTEXT,
-    epilog="Exit codes: 0 success, 1 refused or failed without effect, 2 usage error, 3 not found, 4 conflict (the "
-    "condition did not hold), 5 unknown outcome (the change may have been applied), 130 interrupted.\n\n"
+    epilog="Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 not found, 4 the condition did not hold, or a "
+    "wait for a lock or a watch ran out, 5 unknown outcome (the change may have been applied), 130 interrupted. After "
+    "1, a single change was not applied; a command of many steps, such as import, may have completed some.\n\n"
     "\b\nExamples:\n"
     "  kvctl put fruit apple\n"
     "  kvctl get fruit\n"

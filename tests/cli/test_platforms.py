@@ -57,7 +57,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("incr n", "ttl n 1h", "count", "history a", "watch a --initial --limit 1"),
-        *("txn", "lease grant 1h", "lease list"),
+        *("ls", "txn", "lease grant 1h", "lease list"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
@@ -73,7 +73,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     ]
     others = ["doctor", "node can-stop n1", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
     others += ["archive follow folder", "rewind --prefix a --to 2020-01-01T00:00:00Z --dry-run"]
-    assert {command.split()[0] for command in succeeding + others} >= KVCTL.keys()
+    assert {command.split()[0] for command in succeeding + others} >= set().union(*KVCTL.values())
     with three_nodes() as cluster:
         result = subprocess.run(
             [sys.executable, "-c", WITHOUT_POSIX, *succeeding, *others],

@@ -1,0 +1,57 @@
+"""The grouped --help, and what the programs import before they work."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from kvstore.cli.main import KVCTL, KVSTORE, Sections, kvctl, kvstore
+from kvstore.cli.startup import importing
+from tests.cli.conftest import Kvctl
+
+IMPORTED = """import sys
+from kvstore.cli.main import kvctl
+kvctl(standalone_mode=False)
+print(*sys.modules, file=sys.stderr)"""
+
+
+@pytest.mark.parametrize(("program", "sections"), [(kvctl, KVCTL), (kvstore, KVSTORE)], ids=["kvctl", "kvstore"])
+def test_help_lists_each_command_once_with_its_own_summary(program: click.Group, sections: Sections) -> None:
+    text = CliRunner().invoke(program, ["--help"], terminal_width=200).stdout
+    context, listed = click.Context(program), []
+    for heading in sections:
+        for line in text.split(f"\n{heading}:\n")[1].split("\n\n")[0].splitlines():
+            name, summary = line.split(maxsplit=1)
+            command = program.get_command(context, name)
+            assert command is not None
+            assert summary == command.get_short_help_str(200)
+            listed.append(name)
+    assert listed == program.list_commands(context)
+
+
+def imported_by(*arguments: str) -> set[str]:
+    done = subprocess.run([sys.executable, "-c", IMPORTED, *arguments], capture_output=True, text=True, check=True)
+    return set(done.stderr.split())
+
+
+def test_help_imports_no_command() -> None:
+    modules = imported_by("--help")
+    assert not modules & {"asyncio", "msgspec", "aiohttp", "rich", "kvstore.client", "kvstore.cli.keys"}
+
+
+def test_get_imports_only_the_client(ctl: Kvctl) -> None:
+    ctl("put", "a", "1")
+    modules = imported_by("--endpoints", ctl.endpoints, "get", "a")
+    assert "kvstore.client" in modules
+    assert not modules & {"rich", "aiohttp.web", "lmdb", "cryptography", "prometheus_client", "kvstore.cli.rest"}
+
+
+def test_the_collector_runs_again_after_a_failed_import() -> None:
+    with pytest.raises(ImportError), importing():
+        raise ImportError
+    assert gc.isenabled()
