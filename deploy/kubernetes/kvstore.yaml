@@ -6,6 +6,8 @@ kind: PodDisruptionBudget
 metadata:
   name: "kvstore"
   labels: {app.kubernetes.io/name: "kvstore"}
+  annotations:
+    kvstore/admission-policy: "true"
 spec:
   maxUnavailable: 1  # a minority of one shard's replicas, however many nodes there are
   selector:
@@ -48,8 +50,8 @@ metadata:
 spec:
   serviceName: "kvstore"
   replicas: 3
-  podManagementPolicy: Parallel  # the first pod cannot become ready alone
-  minReadySeconds: 10  # lets a restarted node catch up before the next one stops
+  podManagementPolicy: Parallel  # the first pod cannot become ready alone, and a pod that is down must not block others
+  minReadySeconds: 10  # a version that crashes soon after its start halts the rollout
   selector:
     matchLabels: {app.kubernetes.io/name: "kvstore"}
   template:
@@ -67,13 +69,14 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
-      terminationGracePeriodSeconds: 35
+      terminationGracePeriodSeconds: 600
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor  # an empty Node that takes no pods must not hold back the others
           labelSelector:
-            matchLabels: {app.kubernetes.io/name: "kvstore"}
+            matchLabels: {"app.kubernetes.io/name":"kvstore"}
       containers:
         - name: kvstore
           image: "kvstore:local"
@@ -124,17 +127,69 @@ spec:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300
+            terminationGracePeriodSeconds: 35  # a hung node does not get the time that is meant for can-stop
           livenessProbe:  # not /readyz: a restart does not bring back a lost quorum
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 35
           readinessProbe:  # partial: one unavailable shard must not empty the client Service
             httpGet: {path: "/readyz?partial=true", port: https, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
           lifecycle:
-            preStop:  # new connections still arrive until every proxy has dropped this pod
-              exec: {command: [sleep, "5"]}
+            preStop:  # a ready pod may still be catching up, so the disruption budget is not enough
+              exec:
+                command:
+                  - python3
+                  - -c
+                  - |
+                    """The preStop hook: keeps the node running until `kvctl node can-stop` agrees. Argument: WAIT_SECONDS.
+                    A hook cannot cancel a stop, so it fails after WAIT_SECONDS, which Kubernetes reports as a FailedPreStopHook event.
+                    Invariant: before then, it ends without consent only if the node serves no shard. Such a node is broken or cut off, or
+                               the cluster is down, and waiting would delay the repair.
+                    """
+                    import http.client
+                    import os
+                    import ssl
+                    import subprocess
+                    import sys
+                    import time
+                    PROXY_SECONDS = 5  # new connections still arrive until every proxy has dropped this pod
+                    USELESS_SECONDS = 20  # longer than an election
+                    ASK_SECONDS = 10
+                    def ask(seconds: float) -> tuple[bool, str]:
+                        """Whether the node can stop, and kvctl's reason if it gave one."""
+                        command = ["kvctl", "node", "can-stop", os.environ["KVSTORE_NAME"], "--wait-max=3"]
+                        try:
+                            done = subprocess.run(command, capture_output=True, text=True, timeout=seconds, check=False)
+                        except subprocess.TimeoutExpired:
+                            return False, ""
+                        return done.returncode == 0, done.stderr.strip()
+                    def serves() -> bool:
+                        try:
+                            context = ssl.create_default_context(cafile=os.environ["KVCTL_CA_FILE"])
+                            node = http.client.HTTPSConnection(os.environ["KVSTORE_ADVERTISE"], context=context, timeout=3)
+                            node.request("GET", "/readyz?partial=true")
+                            return node.getresponse().status == 200
+                        except (OSError, http.client.HTTPException):
+                            return False
+                    time.sleep(PROXY_SECONDS)
+                    served = time.monotonic()
+                    deadline = served + int(sys.argv[1])
+                    reason = "kvctl node can-stop has not answered"
+                    while (left := deadline - time.monotonic()) > 0:
+                        can_stop, refusal = ask(min(left, ASK_SECONDS))
+                        if can_stop:
+                            sys.exit()
+                        reason = refusal or reason
+                        if serves():
+                            served = time.monotonic()
+                        elif time.monotonic() - served > USELESS_SECONDS:
+                            sys.exit(f"stopping, because this node has served no shard for {USELESS_SECONDS} s: {reason}")
+                        time.sleep(0.5)
+                    sys.exit(f"stopping, because the grace period is ending: {reason}")
+                  - "570"  # leaves 25 s for the node to stop
           resources:
             requests:
               cpu: "1"

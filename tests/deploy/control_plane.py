@@ -5,6 +5,8 @@ Its Nodes are only records. Nothing connects to them, or to the addresses of pod
 
 import contextlib
 import json
+import os
+import re
 import ssl
 import subprocess
 import urllib.error
@@ -43,6 +45,8 @@ class ControlPlane(contextlib.ExitStack):
         }
         (folder / "config").write_text(json.dumps(config))
         (folder / "config").chmod(0o600)
+        (folder / "deploy").mkdir()
+        (folder / "deploy/helm").symlink_to(CHART.parent)
 
     def start(self):
         store, peer = f"http://127.0.0.1:{free_port()}", f"http://127.0.0.1:{free_port()}"
@@ -97,6 +101,12 @@ class ControlPlane(contextlib.ExitStack):
     def kubectl(self, command, given=None):
         words = f"kubectl --kubeconfig=config --cache-dir=. --warnings-as-errors {command}".split()
         return subprocess.run(words, input=given, cwd=self.folder, capture_output=True, text=True)
+
+    def shell(self, script, namespace):
+        """Runs commands of the manual, with `namespace` in place of its `db`."""
+        command = ["bash", "-euo", "pipefail", "-c", re.sub(r"\bdb\b", namespace, script)]
+        environment = {"PATH": os.environ["PATH"], "HOME": str(self.folder), "KUBECONFIG": str(self.folder / "config")}
+        return subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=120)
 
     @contextlib.contextmanager
     def installing(self, namespace, values, *options):

@@ -92,7 +92,16 @@ class LocalPods(contextlib.ExitStack):
         if "initContainers" in pod["spec"]:
             done = self.run(pod, init=True)
             assert done.returncode == 0, done.stderr
-        process = subprocess.Popen(**self._process(pod, pod["spec"]["containers"][0]), preexec_fn=tie_to_parent())
+        return self._spawn(pod)
+
+    def pre_stop(self, pod, *, seconds=None):
+        """Starts the hook. `seconds` replaces its last argument, the longest wait."""
+        *command, default = pod["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+        return self._spawn(pod, [*command, str(seconds or default)], stderr=subprocess.PIPE)
+
+    def _spawn(self, pod, command=None, **options):
+        arguments = self._process(pod, pod["spec"]["containers"][0], command)
+        process = subprocess.Popen(**arguments, **options, preexec_fn=tie_to_parent())
         self.enter_context(process)
         self.callback(process.kill)
         return process

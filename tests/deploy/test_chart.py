@@ -21,6 +21,10 @@ def pod_of(workload):
     return workload["spec"]["template"]["spec"]
 
 
+def bucket(**s3):
+    return {"archive": {"enabled": True, "s3": {"url": "s3://backups"} | s3}}
+
+
 def test_the_manifest_is_current(tmp_path):
     subprocess.run(["make", "manifest", f"MANIFEST={tmp_path}/new"], cwd=ROOT, capture_output=True, check=True)
     new, stored = (list(yaml.safe_load_all(path.read_text())) for path in (tmp_path / "new", MANIFEST))
@@ -69,7 +73,9 @@ def test_the_schema_names_each_bad_value():
         ({"podLabels": {ZONE: "a"}}, "comes from the pod's Node"),
         ({"port": 2379}, "2379 is used twice"),
         ({"archive": {"enabled": True}}, "exactly one of volume.size"),
-        ({"archive": {"enabled": True, "s3": {"url": "s3://backups"}}}, "exactly one of credentialsSecret"),
+        (bucket(), "exactly one of credentialsSecret"),
+        (bucket(credentialsSecret="aws", instanceRole=True), "exactly one of credentialsSecret"),
+        (bucket(instanceRole=True, caSecret="ca", endpoint="http://s3"), "an endpoint that uses https"),
         ({"monitoring": {"podMonitor": {"enabled": True}}}, "tokenSecret is required"),
     ],
 )
@@ -96,6 +102,17 @@ def test_the_budget_follows_the_request_unless_the_cgroup_has_a_limit(values, bu
     (container,) = render(values)["StatefulSet/kvstore"]["spec"]["template"]["spec"]["containers"]
     found = [parse_size(one["value"]) for one in container["env"] if one["name"] == "KVSTORE_MEMORY"]
     assert found == ([budget] if budget else [])
+
+
+def test_the_users_affinity_is_kept_beside_the_charts():
+    key, rule = (
+        "preferredDuringSchedulingIgnoredDuringExecution",
+        {"weight": 1, "podAffinityTerm": {"topologyKey": "r"}},
+    )
+    given = {"nodeAffinity": {key: []}, "podAntiAffinity": {key: [rule]}}
+    affinity = pod_of(render({"affinity": given})["StatefulSet/kvstore"])["affinity"]
+    assert affinity["podAntiAffinity"][key].pop()["podAffinityTerm"]["topologyKey"] == ZONE
+    assert affinity == given
 
 
 def test_only_the_init_container_has_an_api_token():
@@ -152,7 +169,7 @@ def prepare(folder, zones, *, fails="never"):
         f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
     )
     (folder / "kvctl").chmod(0o700)
-    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "3", "60"]
+    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", "60"]
     done = subprocess.run(command, cwd=folder, env={"PATH": f"{folder}:{os.defpath}"}, capture_output=True, text=True)
     return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
 
@@ -160,7 +177,7 @@ def prepare(folder, zones, *, fails="never"):
 def test_scaling_down_keeps_three_zones(tmp_path):
     done, changes = prepare(tmp_path, "aabbc")
     assert (done.returncode, changes) == (1, [])
-    assert "{'a': 2, 'b': 1, 'c': 0}" in done.stderr
+    assert "more than 1 of the first 3 nodes: {'a': 2, 'b': 1}" in done.stderr
 
 
 def test_no_node_is_removed_until_all_are_drained(tmp_path):

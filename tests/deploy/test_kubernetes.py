@@ -1,13 +1,19 @@
 """The chart and the manifest on a real control plane, under the restricted Pod Security level.
 
-There is no kubelet: local_pods.py runs the containers' commands. The monitoring CRDs are stand-ins without a schema.
+There is no kubelet: release.py reports the pods' states, and local_pods.py runs the containers' commands. The
+monitoring CRDs are stand-ins without a schema.
 """
 
+import contextlib
+import http.server
 import json
 import secrets
 import ssl
 import subprocess
+import sys
+import threading
 import urllib.request
+from pathlib import Path
 
 import pytest
 import yaml
@@ -18,10 +24,11 @@ from kvstore.transport.certificates import make_ca, make_node
 from tests.deploy.chart import MANIFEST, ROOT, ZONE, needs
 from tests.deploy.control_plane import PROGRAMS, ControlPlane, fetch
 from tests.deploy.local_pods import LocalPods, address_of
+from tests.deploy.release import REFUSAL, Release, set_status
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("kubernetes"), needs(*PROGRAMS)]
 
-RELEASE_0_3 = "ff1b9b3b"
+RELEASE_0_3, RELEASE_0_4 = "ff1b9b3b", "50c9055a"
 MACHINES = {"a1": "a", "a2": "a", "a3": "a", "b1": "b", "b2": "b", "c1": "c", "c2": "c", "bare": None}
 ALLOCATABLE = {"cpu": "64", "memory": "64Gi", "pods": "100"}
 
@@ -34,7 +41,7 @@ def plane(tmp_path_factory):
             labels = {"kubernetes.io/hostname": name, "pool": "large" if zone in ("a", "b") else "small"}
             metadata = {"name": name, "labels": labels | ({ZONE: zone} if zone else {})}
             plane.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": {"allocatable": ALLOCATABLE}})
-        for number in range(30):
+        for number in range(120):
             disk = {"capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
             plane.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": f"disk-{number}"}, "spec": disk})
         for kind in ("PodMonitor", "PrometheusRule"):
@@ -61,6 +68,11 @@ def namespace(plane):
 
 
 @pytest.fixture
+def release(plane, namespace):
+    return Release(plane, namespace)
+
+
+@pytest.fixture
 def local(plane, tmp_path):
     with LocalPods(plane, tmp_path) as local:
         yield local
@@ -78,9 +90,10 @@ def zones_of(pods):
     return sorted(MACHINES[pod["spec"]["nodeName"]] for pod in pods)
 
 
-def set_status(plane, pod, **status):
-    path = "/api/v1/namespaces/{namespace}/pods/{name}/status".format(**pod["metadata"])
-    plane.call("PATCH", path, {"status": status})
+def manual(word):
+    """The commands of the one block in the manual that has this word."""
+    (block,) = [one for one in (ROOT / "docs/kubernetes.md").read_text().split("```")[1::2] if word in one]
+    return block.replace("\\\n", "").strip().splitlines()
 
 
 def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(plane, namespace):
@@ -110,19 +123,11 @@ def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(pla
     assert variables(released).items() <= variables(new).items(), "names, addresses and directories stay"
 
 
-def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespace):
+def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespace, release):
     def endpoints(service):
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         slices = plane.call("GET", f"{path}?labelSelector=kubernetes.io/service-name={service}")["items"]
         return sum(endpoint["conditions"]["ready"] for one in slices for endpoint in one["endpoints"] or ())
-
-    def evict(pod):
-        name = pod["metadata"]["name"]
-        body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
-        return plane.request("POST", f"/api/v1/namespaces/{namespace}/pods/{name}/eviction", body)[0]
-
-    def budget():
-        return plane.call("GET", f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/kvstore")["status"]
 
     def set_ready(number, ready):
         conditions = [{"type": "Ready", "status": str(ready)}]
@@ -134,17 +139,229 @@ def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespa
     assert zones_of(pods) == list("aabbcc")
     for number in range(6):
         set_ready(number, ready=number > 0)
-    eventually(lambda: (endpoints("kvstore"), endpoints("kvstore-client"), budget()["currentHealthy"]) == (6, 5, 5))
-    assert evict(pods[1]) == 429
+    eventually(lambda: (endpoints("kvstore"), endpoints("kvstore-client")) == (6, 5))
+    eventually(lambda: release.budget()["status"]["currentHealthy"] == 5)
+    assert release.evict(1) == 429
     set_ready(0, ready=True)
-    eventually(lambda: budget()["disruptionsAllowed"] == 1)
-    assert evict(pods[1]) == 201
+    eventually(lambda: release.budget()["status"]["disruptionsAllowed"] == 1)
+    assert release.evict(1) == 201
+    release.await_protection(5)  # although the evicted pod is still ready
+    release.do("kubectl -n db rollout restart statefulset/kvstore")
+    assert release.stopping() == [1]
 
 
-def test_two_zones_leave_the_third_pod_pending(plane, namespace):
-    plane.install(namespace, {"nodeSelector": {"pool": "large"}})
-    assert zones_of(scheduled(plane, namespace, 2)) == ["a", "b"]
-    eventually(lambda: "topology spread constraints" in str([pod["status"] for pod in plane.pods(namespace)]))
+def test_no_rollout_stops_a_second_pod(plane):
+    """By the manual's commands. Each rollout waits for the pod that is down, and then finishes by itself."""
+    release = Release(plane, "db")
+    make, *commands, _exec = manual("helm install")
+    release.do(f"{make} -f {ROOT}/Makefile KVCTL={Path(sys.executable).with_name('kvctl')}")
+    release.do("\n".join(commands))
+    release.report(0, 1, 2, ready=True)
+    for command, down in zip(manual("rollout restart"), (0, 1, 0), strict=True):
+        release.report(down, ready=False)
+        release.await_protection(2)
+        release.do(command)
+        assert release.stopping() == [], command
+        release.report(down, ready=True)
+        release.roll(2, 1, 0)
+        assert release.is_current()
+    assert REFUSAL in release.run("kubectl -n db describe statefulset kvstore").stdout
+
+
+def test_a_bad_upgrade_is_recoverable(plane, namespace, release):
+    plane.install(namespace, {})
+    release.report(0, 1, 2, ready=True)
+    plane.install(namespace, {"image": "crashes"})
+    release.roll(2, ready=False)
+    release.await_protection(1)
+    release.do("helm rollback kvstore -n db")
+    release.roll(2)
+    assert release.is_current()
+
+    plane.install(namespace, {"image": "crashes-on-one"})
+    release.roll(2)
+    release.roll(1, ready=False)
+    release.await_protection(2)
+    plane.install(namespace, {"image": "fixed"})
+    assert release.stopping() == []
+    release.do(manual("delete pod")[0].replace("kvstore-0", "kvstore-1"))
+    release.roll(1, 2, 0)
+    assert release.is_current()
+
+    for number in range(3):  # a cold start: no pod waits for another
+        assert release.delete(number, "gracePeriodSeconds=0")[0] == 200
+    assert [pod["status"]["phase"] for pod in scheduled(plane, namespace, 3)] == ["Pending"] * 3
+
+
+def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane, namespace, release):
+    def prepared(values):
+        with release.job_of_upgrade("prepare", values) as (helm, pod):
+            set_status(plane, pod, phase="Succeeded")
+        assert helm.returncode == 0
+
+    def refuses(command, reason="drains them first"):
+        assert reason in release.run(command).stderr
+        assert (release.stateful_set()["spec"]["replicas"], release.budget()["spec"]["maxUnavailable"]) == (5, 1)
+
+    plane.install(namespace, {})
+    plane.install(namespace, {"replicas": 5})
+    shrink = "kubectl -n db scale statefulset/kvstore --replicas=4"
+    eventually(lambda: release.run(f"{shrink} --dry-run=server").returncode)
+    refuses(shrink)
+    prepared({"replicas": 3})
+    assert release.stateful_set()["spec"]["replicas"] == 3
+    plane.install(namespace, {"replicas": 5})
+    refuses("helm rollback kvstore 1 -n db")
+    refuses("helm rollback kvstore 3 -n db")  # its Job has run, but before the cluster grew again
+    loosen = """kubectl -n db patch pdb kvstore -p '{"spec": {"maxUnavailable": 2}}'"""
+    refuses(loosen, "checks that first")
+    with release.job_of_upgrade("prepare", {"replicas": 5, "replicationFactor": 5, "maxUnavailable": 2}) as (_, pod):
+        set_status(plane, pod, phase="Succeeded")
+        set_status(plane, *scheduled(plane, namespace, 1, "kvstore-configure"), phase="Succeeded")
+    assert release.budget()["spec"]["maxUnavailable"] == 2
+
+    release.do("\n".join(manual("annotate")))
+    assert release.stateful_set()["spec"]["replicas"] == 3
+    for number in release.stopping():
+        release.delete(number, "gracePeriodSeconds=0")
+    release.report(0, 1, 2, ready=True)
+    release.do("kubectl -n db scale statefulset/kvstore --replicas=0")
+    eventually(lambda: release.stopping() == [0, 1, 2])
+
+
+@pytest.mark.parametrize("apply", ["--server-side=true", "--server-side=false"])
+def test_the_released_chart_upgrades_and_rolls_back_with_a_pod_down(plane, namespace, release, tmp_path, apply):
+    release.do(f"git -C {ROOT} archive {RELEASE_0_4} deploy | tar -x -C {tmp_path}")
+    release.do(f"helm install kvstore {tmp_path}/deploy/helm/kvstore -n db {apply}")
+    release.report(1, 2, ready=True)
+    eventually(lambda: release.budget()["status"]["currentHealthy"] == 2)
+    upgrade = "helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values"
+    assert "would stop kvstore-2 before its admission policy exists" in release.run(upgrade).stderr
+    if apply.endswith("true"):
+        release.do(*manual("admission.yaml"))
+        release.await_protection(2)
+        release.do(f"{upgrade} --take-ownership --force-conflicts")
+        assert release.stopping() == []
+        release.report(0, ready=True)
+    else:
+        release.report(0, ready=True)
+        eventually(lambda: release.budget()["status"]["disruptionsAllowed"])
+        release.do(upgrade)
+    release.roll(2, 1, 0)
+    assert release.is_current()
+
+    release.report(0, ready=False)
+    release.await_protection(2)
+    release.do("helm rollback kvstore 1 -n db")
+    assert release.stopping() == []
+
+
+def test_the_policy_that_is_kept_can_be_turned_off_and_on(plane, namespace, release):
+    plane.install(namespace, {})
+    for turn_off in ("upgrade kvstore deploy/helm/kvstore --set admissionPolicy=false", "uninstall kvstore"):
+        release.report(1, 2, ready=True)
+        release.await_protection(2)
+        release.do(f"helm -n db {turn_off}")
+        eventually(lambda: release.delete(2, "dryRun=All")[0] == 200)
+        for number in range(3):  # there is no garbage collector
+            release.delete(number, "gracePeriodSeconds=0")
+        plane.install(namespace, {"admissionPolicy": True})
+    release.report(1, 2, ready=True)
+    release.await_protection(2)
+
+
+@pytest.mark.parametrize(("replicas", "pending"), [(3, 1), (4, 1), (6, 2)])
+def test_two_zones_leave_pods_pending(plane, namespace, replicas, pending):
+    plane.install(namespace, {"replicas": replicas, "nodeSelector": {"pool": "large"}})
+    assert set(zones_of(scheduled(plane, namespace, replicas - pending))) == {"a", "b"}
+    eventually(lambda: str(plane.pods(namespace)).count("topology spread constraints") == pending)
+
+
+@contextlib.contextmanager
+def tainted(plane, names):
+    def taint(taints):
+        for name in names:
+            plane.call("PATCH", f"/api/v1/nodes/{name}", {"spec": {"taints": taints}})
+
+    taint([{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}])
+    try:
+        yield
+    finally:
+        taint(None)
+
+
+@pytest.mark.parametrize("replicas", [4, 5, 9])
+def test_pods_return_to_their_zones_while_another_is_down(plane, namespace, release, replicas):
+    plane.install(namespace, {"replicas": replicas})
+    before = zones_of(scheduled(plane, namespace, replicas))
+    lost = min("abc", key=before.count)
+    zones = {number: zones_of([pod])[0] for number, pod in release.pods().items()}
+    with tainted(plane, [name for name, zone in MACHINES.items() if zone == lost]):
+        for number in zones:
+            if zones[number] == lost:
+                release.delete(number)  # it stays Terminating, as on an unreachable Node
+        for number in zones:
+            if zones[number] != lost:
+                release.replace(number, ready=True)
+        assert max(map(zones_of(release.pods().values()).count, "abc")) == max(map(before.count, "abc"))
+
+
+def test_empty_tainted_nodes_do_not_hold_back_pods(plane, namespace):
+    with tainted(plane, ["a2", "a3", "b2", "c2", "bare"]):
+        plane.install(namespace, {"replicas": 6, "zones": {"source": "none"}})
+        assert zones_of(scheduled(plane, namespace, 6)) == list("aabbcc")
+
+
+class Bucket(http.server.BaseHTTPRequestHandler):
+    """An empty bucket, and the agent of EKS Pod Identity."""
+
+    def do_GET(self):
+        self.server.authorizations.append(self.headers["Authorization"])
+        keys = {"AccessKeyId": "pod-key", "SecretAccessKey": "s", "Token": "t", "Expiration": "2099-01-01T00:00:00Z"}
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(keys).encode() if self.path == "/v1/credentials" else b"<ListBucketResult/>")
+
+
+@contextlib.contextmanager
+def serving(tls=None):
+    with http.server.HTTPServer(("127.0.0.1", 0), Bucket) as server:
+        server.authorizations = []
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+def test_the_follower_uses_pod_identity_and_a_private_ca(plane, namespace, local, tmp_path):
+    """Its pod lists the archive with the follower's options, which needs no cluster."""
+    release, ca = Installation(plane, namespace, local), make_ca()
+    release.store("bucket", {"ca.crt": ca.cert.decode()})
+    release.do("kubectl -n db create serviceaccount backup")
+    pair, tls = make_node(ca, "bucket", ["127.0.0.1"]), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    (tmp_path / "pair").write_bytes(pair.cert + pair.key)
+    (tmp_path / "token").write_text("pod-token")
+    tls.load_cert_chain(tmp_path / "pair")
+    with serving() as agent, serving(tls) as bucket:
+        s3 = {"url": "s3://backups/db", "endpoint": f"https://127.0.0.1:{bucket.server_port}", "caSecret": "bucket"}
+        s3 |= {"region": "us-east-1", "serviceAccountName": "backup", "instanceRole": True}
+        plane.install(namespace, release.values | {"archive": {"enabled": True, "s3": s3}})
+        (pod,) = scheduled(plane, namespace, 1, "kvstore-archive")
+        assert pod["spec"]["serviceAccountName"] == "backup"
+        local.mount(pod)
+        _, _, _, url, _interval, *options = pod["spec"]["containers"][0]["command"]
+        injected = (
+            f"AWS_CONTAINER_CREDENTIALS_FULL_URI=http://127.0.0.1:{agent.server_port}/v1/credentials",
+            f"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE={tmp_path}/token",
+            f"HOME={tmp_path}",
+            "AWS_EC2_METADATA_DISABLED=true",
+        )
+        done = local.run(pod, "env", *injected, "kvctl", "archive", "list", url, *options)
+    assert set(agent.authorizations) == {"pod-token"}, done.stderr
+    assert "Credential=pod-key/" in "".join(bucket.authorizations), done.stderr
 
 
 @pytest.mark.parametrize("source", ["node", "pod"])
@@ -166,11 +383,12 @@ def test_a_pod_without_a_zone_exits(plane, namespace, local, source):
     assert f"has no label {ZONE}" in done.stderr
 
 
-class Installation:
+class Installation(Release):
     """A release with TLS in cert-manager's layout, whose pods run as local processes."""
 
     def __init__(self, plane, namespace, local):
-        self.plane, self.namespace, self.local = plane, namespace, local
+        super().__init__(plane, namespace)
+        self.local = local
         self.ca, self.token = make_ca(), secrets.token_urlsafe(32)
         self.tls = ssl.create_default_context(cadata=self.ca.cert.decode())
         self.port, self.etcd_port = free_port(), free_port()
@@ -203,25 +421,14 @@ class Installation:
 
     def upgrade_with_job(self, job, **values):
         """Returns Helm's exit code and the Job's output."""
-        name = f"kvstore-{job}"
-        earlier = [pod["metadata"]["name"] for pod in self.plane.pods(self.namespace, name)]
-
-        def new_pods():
-            assert helm.poll() is None, helm.communicate()[0]
-            return [pod for pod in self.plane.pods(self.namespace, name) if pod["metadata"]["name"] not in earlier]
-
-        with self.plane.installing(self.namespace, self.values | values) as helm:
-            (pod,) = eventually(new_pods)
+        with self.job_of_upgrade(job, self.values | values) as (helm, pod):
             self.local.mount(pod)
             done = self.local.run(pod)
             set_status(self.plane, pod, phase="Failed" if done.returncode else "Succeeded")
-            helm.communicate()
         return helm.returncode, done.stdout + done.stderr
 
     def replicas(self):
-        return self.plane.call("GET", f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets/kvstore")["spec"][
-            "replicas"
-        ]
+        return self.stateful_set()["spec"]["replicas"]
 
 
 def test_a_cluster_is_installed_grown_and_shrunk(plane, namespace, local):
@@ -272,3 +479,21 @@ def test_a_cluster_is_installed_grown_and_shrunk(plane, namespace, local):
     assert "k8s" in listed.stdout, listed.stderr
     nodes[0].terminate()
     assert nodes[0].wait(60) == 0
+
+
+def test_a_stopping_node_runs_on_until_it_can_stop(plane, namespace, local):
+    """The hooks run beside real nodes. That of the dead node shows how long a hook waits in vain."""
+    release = Installation(plane, namespace, local)
+    plane.install(namespace, release.values)
+    pods = scheduled(plane, namespace, 3)
+    nodes = [local.start(pod) for pod in pods]
+    eventually(lambda: all(local.passes(pod, "readinessProbe") for pod in pods))
+    nodes[0].terminate()
+    nodes[0].wait(60)
+    dead, patient, hurried = local.pre_stop(pods[0]), local.pre_stop(pods[1]), local.pre_stop(pods[2], seconds=15)
+    assert "grace period is ending: " in (said := hurried.communicate(timeout=90)[1])
+    assert "would have no majority" in said
+    assert "has served no shard" in dead.communicate(timeout=90)[1]
+    assert (dead.returncode, patient.poll(), hurried.returncode) == (1, None, 1)
+    local.start(pods[0])
+    assert patient.wait(90) == 0

@@ -9,7 +9,7 @@ imagePullSecrets: []  # names of Secrets
 # The number of nodes, at least 3. The first three found the cluster, and the others join it.
 # When `helm upgrade` lowers it, a Job first drains and removes the last nodes. If that fails, no pod is stopped, and
 # `kubectl logs job/NAME-prepare` says why. Delete the removed nodes' claims before you scale up again.
-# `helm rollback`, `helm template` and `kubectl scale` do not run that Job: drain and remove the nodes yourself.
+# `helm rollback`, `helm template` and `kubectl scale` do not run that Job, so admissionPolicy refuses them.
 replicas: 3
 # How long the Job waits for the drain. Give `helm upgrade` a longer --timeout.
 drainTimeoutSeconds: 240
@@ -17,9 +17,12 @@ drainTimeoutSeconds: 240
 # Replicas per shard: 3, 5 or 7. A Job sets it after each install and upgrade. With null, the cluster's setting, which
 # starts at 3, is left alone. Lower it in an earlier upgrade than replicas.
 replicationFactor: null
-# How many pods may be evicted at once. 2 needs five replicas of every shard, so in a running cluster raise
+# How many pods may be down at once. 2 needs five replicas of every shard, so in a running cluster raise
 # replicationFactor in an earlier upgrade. 3 could cost the meta group, which has five voters, its majority.
 maxUnavailable: 1
+# Makes rollouts obey maxUnavailable, and refuses to scale down without the Job; see docs/kubernetes.md. It has no effect
+# before Kubernetes 1.30. Set it to false if you may not create ValidatingAdmissionPolicies, which are cluster-wide.
+admissionPolicy: true
 
 zones:
   # Where a pod learns its zone. One that finds none exits and says why.
@@ -30,8 +33,8 @@ zones:
   #   none: no zones. Replicas are spread over machines only.
   source: node
   label: topology.kubernetes.io/zone
-  # Pods stay Pending unless they can be spread evenly over at least three zones. With false, that is only a preference,
-  # and one zone may hold a shard's majority. Use false if existing volumes tie the pods to fewer zones.
+  # A zone takes at most a third of the pods, rounded up, and pods stay Pending without three zones. With false, spreading
+  # is only a preference, and one zone may hold a shard's majority. Use false if existing volumes tie pods to fewer zones.
   required: true
 
 # The Secret with the keys `cluster` and `root-token` and, unless tls.secretName is set, `ca.crt`, `node.crt` and
@@ -70,8 +73,9 @@ storage:
 # Its memory budget is 3/4 of the memory limit or, without one, the request. settings.memory overrides both.
 resources:
   requests: {cpu: "1", memory: 1Gi}
-# A node serves for 5 s while Services drop it, then transfers its leaderships and finishes requests in flight.
-terminationGracePeriodSeconds: 35
+# A node keeps running until `kvctl node can-stop` agrees, usually for a few seconds, and at most until 25 s are left.
+# Then it transfers its leaderships and finishes requests in flight. Allow for the time that a node needs to catch up.
+terminationGracePeriodSeconds: 600
 
 # For every pod and container. The defaults meet the restricted Pod Security level.
 podSecurityContext:
@@ -113,7 +117,10 @@ archive:
     url: ""  # s3://BUCKET/PREFIX
     endpoint: ""  # for providers other than AWS
     region: ""
-    # Set one of these three.
+    # A Secret whose key `ca.crt` has the CA of a private endpoint. It replaces the public CAs. Restart the follower after
+    # changing it.
+    caSecret: ""
+    # Set one of these three. For EKS Pod Identity, set the last two.
     credentialsSecret: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     serviceAccountName: ""  # an existing account with a workload identity
     instanceRole: false  # ask the cloud's metadata service

@@ -1,6 +1,6 @@
 """Prepares a running cluster for fewer pods or a larger disruption budget. It can be repeated after a failure.
 
-Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONES_MIN DRAIN_SECONDS. ZONES_MIN is 0 if zones are not required.
+Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS. ZONE_PODS_MAX is 0 if zones are not required.
 
 Invariant: no node is removed until all that are leaving are empty.
 """
@@ -20,15 +20,16 @@ def kvctl(*words, advice=""):
     return json.loads(done.stdout)
 
 
-def is_leaving(member):
+def ordinal(member):
+    """-1 for a node that is not one of the pods."""
     found = re.fullmatch(rf"{name}-(\d+)", member["name"])
-    return found is not None and int(found[1]) >= replicas
+    return int(found[1]) if found else -1
 
 
 name = sys.argv[1]
-replicas, unavailable, zones_min, drain_seconds = map(int, sys.argv[2:])
+replicas, unavailable, zone_pods_max, drain_seconds = map(int, sys.argv[2:])
 members = kvctl("members")
-leaving = [member["name"] for member in members if is_leaving(member)]
+leaving = [member["name"] for member in members if ordinal(member) >= replicas]
 
 if unavailable > 1:
     for shard in kvctl("shards"):
@@ -39,14 +40,14 @@ if unavailable > 1:
                 "raise its replication factor first, and wait for the new replicas"
             )
 
-if leaving and zones_min:
+if leaving and zone_pods_max:
     # Volumes tie pods to their zones, so a pod that restarts in an overfull zone could not be scheduled again.
-    zones = Counter({zone: 0 for member in members if (zone := (member["labels"] or {}).get("zone"))})
-    zones.update((member["labels"] or {}).get("zone", "") for member in members if not is_leaving(member))
-    if len(+zones) < zones_min or max(zones.values()) - min(zones.values()) > 1:
+    counted = [member for member in members if 0 <= ordinal(member) < min(replicas, 3 * zone_pods_max)]
+    zones = Counter((member["labels"] or {}).get("zone", "") for member in counted)
+    if max(zones.values(), default=0) > zone_pods_max:
         sys.exit(
-            f"the remaining nodes would not be spread evenly over {zones_min} zones: {dict(sorted(zones.items()))}. "
-            "Choose another number of replicas, or set zones.required=false"
+            f"a zone would have more than {zone_pods_max} of the first {len(counted)} nodes: "
+            f"{dict(sorted(zones.items()))}. Choose another number of replicas, or set zones.required=false"
         )
 
 advice = f"Repeat the upgrade, or cancel it with kvctl node undrain for each of: {' '.join(leaving)}"

@@ -26,6 +26,12 @@ app.kubernetes.io/name: {{ include "kvstore.name" . | quote }}
 - {name: DOMAIN, value: "{{ include "kvstore.name" . }}.$(NAMESPACE).svc"}
 {{- end }}
 
+{{/* Takes a running object whose change the prepare Job checks first. A rollback repeats an old generation, which
+admission.yaml refuses. */}}
+{{- define "kvstore.prepared" -}}
+kvstore/prepared-generation: {{ int64 .metadata.generation | quote }}
+{{- end }}
+
 {{- define "kvstore.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false  # they would add KVSTORE_* variables
@@ -114,4 +120,9 @@ spec:
 {{- $small := and (regexMatch "^[0-9]+Mi?$" $text) (le (regexFind "[0-9]+" $text | atoi) (ternary 256 268 (hasSuffix "i" $text))) }}
 {{- ternary "256Mi" $text $small }}
 {{- end }}
+{{- end }}
+
+{{/* Empty for false. The value is absent after `helm upgrade --reuse-values` from a chart that lacked it. */}}
+{{- define "kvstore.hasAdmissionPolicy" -}}
+{{- if and (dig "admissionPolicy" true .Values.AsMap) (.Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy") }}true{{ end }}
 {{- end }}

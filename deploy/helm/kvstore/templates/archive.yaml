@@ -69,6 +69,9 @@ spec:
             {{- with $s3.region }}
             - {name: AWS_REGION, value: {{ quote . }}}
             {{- end }}
+            {{- if $s3.caSecret }}
+            - {name: AWS_CA_BUNDLE, value: /etc/bucket/ca.crt}
+            {{- end }}
           {{- if and $s3.url $s3.credentialsSecret }}
           envFrom:
             - secretRef: {name: {{ quote $s3.credentialsSecret }}}
@@ -80,6 +83,9 @@ spec:
             {{- if $archive.encryptionKeySecret }}
             - {name: key, mountPath: /etc/archive, readOnly: true}
             {{- end }}
+            {{- if $s3.caSecret }}
+            - {name: bucket-ca, mountPath: /etc/bucket, readOnly: true}
+            {{- end }}
             {{- if not $s3.url }}
             - {name: archive, mountPath: /var/lib/kvstore}
             {{- end }}
@@ -90,6 +96,10 @@ spec:
         {{- with $archive.encryptionKeySecret }}
         - name: key
           secret: {secretName: {{ quote . }}, defaultMode: 288, items: [{key: key, path: key}]}
+        {{- end }}
+        {{- with $s3.caSecret }}
+        - name: bucket-ca
+          secret: {secretName: {{ quote . }}, defaultMode: 288, items: [{key: ca.crt, path: ca.crt}]}
         {{- end }}
         {{- if not $s3.url }}
         - name: archive

@@ -34,8 +34,11 @@
   {{- if and .enabled (ne 1 (len (compact (list .volume.size .volume.existingClaim .s3.url)))) }}
     {{- fail "archive: set exactly one of volume.size, volume.existingClaim and s3.url" }}
   {{- end }}
-  {{- if and .enabled .s3.url (ne 1 (len (compact (list .s3.credentialsSecret .s3.serviceAccountName .s3.instanceRole)))) }}
-    {{- fail "archive.s3: set exactly one of credentialsSecret, serviceAccountName and instanceRole" }}
+  {{- if and .enabled .s3.url (ne 1 (len (compact (list .s3.credentialsSecret (or .s3.serviceAccountName .s3.instanceRole))))) }}
+    {{- fail "archive.s3: set exactly one of credentialsSecret, serviceAccountName and instanceRole, or the last two for EKS Pod Identity" }}
+  {{- end }}
+  {{- if and .enabled .s3.caSecret (or (not .s3.url) (hasPrefix "http://" .s3.endpoint)) }}
+    {{- fail "archive.s3.caSecret needs s3.url, and an endpoint that uses https" }}
   {{- end }}
 {{- end }}
 

@@ -9,7 +9,7 @@
 {{- end }}
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
 {{- if or $shrinks $loosens }}
-{{- $zones := ternary 3 0 (and .Values.zones.required (ne .Values.zones.source "none")) }}
+{{- $zones := include "kvstore.podsPerZone" . }}
 {{- $command := list "python3" "-c" (.Files.Get "files/prepare.py") $name $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) }}
 {{- /* pre-install is for a release that takes over an existing StatefulSet. */}}
 {{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" "pre-install,pre-upgrade" "retries" 0 "command" (toStrings $command)) }}

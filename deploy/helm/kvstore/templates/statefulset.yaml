@@ -17,11 +17,15 @@ kind: StatefulSet
 metadata:
   name: {{ quote $name }}
   labels: { {{- include "kvstore.label" . -}} }
+  {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- if gt (dig "spec" "replicas" 0 $running | int) (int .Values.replicas) }}
+  annotations: { {{- include "kvstore.prepared" $running -}} }
+  {{- end }}
 spec:
   serviceName: {{ quote $name }}
   replicas: {{ .Values.replicas }}
-  podManagementPolicy: Parallel  # the first pod cannot become ready alone
-  minReadySeconds: 10  # lets a restarted node catch up before the next one stops
+  podManagementPolicy: Parallel  # the first pod cannot become ready alone, and a pod that is down must not block others
+  minReadySeconds: 10  # a version that crashes soon after its start halts the rollout
   selector:
     matchLabels: { {{- include "kvstore.label" . -}} }
   template:
@@ -35,27 +39,7 @@ spec:
     spec:
       {{- include "kvstore.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: { {{- include "kvstore.label" . -}} }
-        {{- if ne $zones.source "none" }}
-        - maxSkew: 1
-          topologyKey: {{ quote $zones.label }}
-          {{- if $zones.required }}
-          whenUnsatisfiable: DoNotSchedule
-          minDomains: 3  # of two zones, one holds a majority
-          {{- else }}
-          whenUnsatisfiable: ScheduleAnyway
-          {{- end }}
-          labelSelector:
-            matchLabels: { {{- include "kvstore.label" . -}} }
-        {{- end }}
+      {{- include "kvstore.spread" . | nindent 6 }}
       {{- if eq $zones.source "node" }}
       serviceAccountName: {{ quote $name }}
       initContainers:
@@ -129,17 +113,24 @@ spec:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300
+            terminationGracePeriodSeconds: 35  # a hung node does not get the time that is meant for can-stop
           livenessProbe:  # not /readyz: a restart does not bring back a lost quorum
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 35
           readinessProbe:  # partial: one unavailable shard must not empty the client Service
             httpGet: {path: "/readyz?partial=true", port: https, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
           lifecycle:
-            preStop:  # new connections still arrive until every proxy has dropped this pod
-              exec: {command: [sleep, "5"]}
+            preStop:  # a ready pod may still be catching up, so the disruption budget is not enough
+              exec:
+                command:
+                  - python3
+                  - -c
+                  - | {{- .Files.Get "files/wait_to_stop.py" | trim | nindent 20 }}
+                  - "{{ sub .Values.terminationGracePeriodSeconds 30 }}"  # leaves 25 s for the node to stop
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             {{- /* No subPath: Kubernetes would not update a rotated Secret. */}}
