@@ -14,6 +14,7 @@ from benchmarks.subjects import (
     archive,
     bystanders,
     changes,
+    commands,
     deletes,
     elections,
     etcd_api,
@@ -69,5 +70,6 @@ SUBJECTS = {
     "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),
     "large": Subject(large.measure, 2_000, "1 GB and 10 GB: load, restart, join, backup, delete; needs 65 GB of disk"),
     "integrity": Subject(integrity.measure, 600, "cold data beside release 0.4.0, and the scrub"),
+    "commands": Subject(commands.measure, 25, "the CPU of one run of kvctl"),
     "regression": Subject(throughput.regression, 135, "puts and gets beside the commit in --against"),
 }
