@@ -63,6 +63,15 @@ def test_operation_ids_are_unique_and_every_code_is_documented() -> None:
     assert {str(info.http_status) for info in CODES.values()} <= statuses
 
 
+def test_schemas_state_what_generators_do_not_infer() -> None:
+    schemas = DOCUMENT["components"]["schemas"]
+    assert schemas["Routes"]["properties"]["time_ms"]["format"] == "int64"
+    assert schemas["HistoryPage"]["properties"]["cursor"]["format"] == "int64"
+    assert "format" not in schemas["Problem"]["properties"]["status"]
+    assert schemas["Problem"]["properties"]["code"]["type"] == "string"
+    assert schemas["Object"]["additionalProperties"] is True
+
+
 async def test_the_document_is_served(api: Served) -> None:
     response, body = await api.call("GET", "/openapi.json")
     assert response.status == 200

@@ -58,8 +58,29 @@ def _one_of(*names: str) -> Json:
     return {"oneOf": [{"required": [name]} for name in names]}
 
 
+def with_explicit_types(node: Any) -> Any:
+    """A copy that states what validators infer and generators do not.
+
+    Without a format, generators for Java and Go use 32 bits, which a time in milliseconds overflows. An enum without
+    a type becomes an untyped object, and an object without properties a type that has no fields.
+    """
+    if isinstance(node, list):
+        return [with_explicit_types(one) for one in node]
+    if not isinstance(node, dict):
+        return node
+    node = {name: with_explicit_types(one) for name, one in node.items()}
+    kinds = node["type"] if isinstance(node.get("type"), list) else [node.get("type")]
+    if "integer" in kinds and node.get("maximum", _REVISION_MAX) >= 1 << 31:
+        node["format"] = "int64"
+    if "object" in kinds and "properties" not in node:
+        node.setdefault("additionalProperties", True)
+    if "type" not in node and all(isinstance(one, str) for one in node.get("enum", [node.get("const")])):
+        node["type"] = "string"
+    return node
+
+
 def schemas(limits: Limits) -> Json:
-    return {
+    named = {
         **_data_schemas(),
         **_batch_schemas(limits),
         **_txn_schemas(limits),
@@ -72,7 +93,32 @@ def schemas(limits: Limits) -> Json:
             {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
         ),
         **_status_schemas(),
+        **_watch_schemas(),
         "Problem": _problem_schema(),
+    }
+    return {name: with_explicit_types(schema) for name, schema in named.items()}
+
+
+def _watch_schemas() -> Json:
+    key, value = _binary("key"), _binary("value")
+    change = {
+        **dict.fromkeys(("mod_revision", "create_revision", "version"), _COUNT),
+        "initial": {"type": "boolean", "description": "True for the keys that initial=true lists first."},
+    }
+    before = {"oneOf": [reference("Found"), {"type": "null"}], "description": "Only with previous=true."}
+    put = _object({"type": {"const": "put"}, **change}, {**key, **value, "previous": before})
+    return {
+        "PutEvent": {**put, "allOf": [_one_of(*key), _one_of(*value)]},
+        "DeleteEvent": {
+            **_object({"type": {"const": "delete"}, **change}, {**key, "previous": before}),
+            **_one_of(*key),
+        },
+        "ProgressEvent": _object({"type": {"const": "progress"}}),
+        "WatchEvent": {"oneOf": [reference(name) for name in ("PutEvent", "DeleteEvent", "ProgressEvent")]},
+        "WatchMessage": {
+            "oneOf": [reference("WatchEvent"), reference("Problem")],
+            "description": "The JSON in the `data` of one server-sent event: a Problem if its name is `error`.",
+        },
     }
 
 
@@ -176,8 +222,11 @@ def _credential_schemas() -> Json:
     row = {name: bodies["NewCredential"]["properties"][name] for name in ("name", "role", "grants", "certificate")}
     row |= {"created_ms": time, "expires_ms": time, "expired": flag, "grace_until_ms": time}
     token = {"type": ["string", "null"], "description": "Returned only once. Null for a certificate credential."}
+    access = bodies["GrantEntry"]["properties"]["access"]
+    grants = _array(_object({"keyspace": _TEXT, "access": access}, _binary("prefix")))
     return {
         **bodies,
+        "Caller": _object({"name": _TEXT, "role": _TEXT, "grants": grants, "authentication": flag}),
         "Credential": _object(row),
         "Credentials": {"type": "array", "items": _object(row)},
         "IssuedToken": _object({**row, "token": token}),
@@ -611,11 +660,13 @@ def _setting_changes() -> Json:
             key: value for key, value in field.items() if key in ("type", "minimum", "maximum", "exclusiveMinimum")
         }
         settings[name] = {"anyOf": [bounds, {"type": "null"}]}
+    # TypeScript applies a pattern's type to the named fields too, and some are booleans. This choice matches no value.
+    factor = {"anyOf": [*settings["replication_factor"]["anyOf"], {"type": "boolean", "not": {}}]}
     return {
         "type": "object",
         "minProperties": 1,
         "properties": settings,
-        "patternProperties": {f"^{FACTOR_PREFIX}.+$": settings["replication_factor"]},
+        "patternProperties": {f"^{FACTOR_PREFIX}.+$": factor},
         "additionalProperties": False,
     }
 
