@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from kvstore import __version__
 from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, STALENESS_MS_DEFAULT, STALENESS_MS_MAX
-from kvstore.api.rest.openapi_schemas import RAW, TIME, TTL, Json, reference, schemas
+from kvstore.api.rest.openapi_schemas import JSON, RAW, TIME, TTL, Json, reference, schemas, with_explicit_types
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
@@ -45,9 +45,9 @@ def openapi_document(limits: Limits) -> Json:
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": schemas(limits),
-            "parameters": _parameters(limits),
+            "parameters": with_explicit_types(_parameters(limits)),
             "responses": _responses(),
-            "headers": _headers(),
+            "headers": with_explicit_types(_headers()),
         },
     }
 
@@ -187,6 +187,11 @@ def _data_parameters(limits: Limits) -> Json:
         "delta": _query("delta", {**revision, "minimum": -_REVISION_MAX - 1, "default": 1}, "The amount to add."),
         "revision": _query("revision", revision, "Read the key as of this revision."),
         "keysOnly": _query("keys_only", flag, "Omit the values."),
+        "delimiter": _query(
+            "delimiter",
+            {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX},
+            "List keys that contain this after the prefix as `folders`, without reading them.",
+        ),
         "count": _query("count", flag, "Return the number of keys instead of a page."),
         "historyLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum changes per page."),
         "historyCursor": _query("cursor", revision, "The previous page's cursor: list changes below this revision."),
@@ -274,6 +279,17 @@ def _header(name: str, text: str, *, pattern: str) -> Json:
     return {"name": name, "in": "header", "schema": {"type": "string", "pattern": pattern}, "description": text}
 
 
+def _accept(offered: list[str]) -> Json:
+    """It is required, or a generated client would expect a document and get the raw value."""
+    return {
+        "name": "Accept",
+        "in": "header",
+        "required": True,
+        "schema": {"type": "string", "enum": offered},
+        "description": "The form of the response. A request without it gets the raw value.",
+    }
+
+
 def _headers() -> Json:
     integer = {"type": "integer", "minimum": 0}
     return {
@@ -331,6 +347,9 @@ def _operation(route: Route, tag: str, limits: Limits) -> Json:
         "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in route.parameters.split()],
         "responses": {**route.success, **_problems((*route.codes, Code.UNAUTHENTICATED, Code.FORBIDDEN))},
     }
+    offered = route.success.get("200", {}).get("content", {})
+    if RAW in offered and JSON in offered:
+        operation["parameters"].append(_accept(list(offered)))
     body = route.body
     if body is VALUE:
         body = {RAW: {"schema": {"maxLength": limits.for_keyspace(etcd=True).value_bytes_max}}}

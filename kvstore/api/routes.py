@@ -104,7 +104,8 @@ def _json(schema: str) -> Json:
 
 
 def _document(schema: str) -> Json:
-    return {**_json(schema), MSGPACK: {"schema": {}}}
+    """MessagePack has the same schema: generators unite the types of all media, so an empty one would erase them."""
+    return {media: {"schema": reference(schema)} for media in (JSON, MSGPACK)}
 
 
 def _ok(schema: str, text: str = "Done.", *headers: str) -> Json:
@@ -147,13 +148,15 @@ _WATCH = "keyspace watchKey prefix start end resume initial previous progress al
 
 _REVISIONS = _headers("ETag", "Kv-Mod-Revision", "Kv-Create-Revision", "Kv-Version", "Kv-Applied-Index", "Kv-Age-Ms")
 _FOUND = {
-    "description": "The value, as raw bytes or as a document.",
+    "description": "The value, as a document or as raw bytes, depending on Accept.",
     "headers": _REVISIONS,
-    "content": VALUE | _document("KeyValue"),
+    "content": _document("KeyValue") | VALUE,  # some generators use the first
 }
 _NOT_MODIFIED = {"description": "The key's ETag matches If-None-Match.", "headers": _REVISIONS}
 _TTL_CHANGED = _ok("TtlDone", "The new TTL, and the key's unchanged revision.")
-_WATCHING = _media("Events: put, delete, progress and error.", {"text/event-stream": {}})
+_WATCHING = _media(
+    "Events: put, delete, progress and error.", {"text/event-stream": {"schema": reference("WatchMessage")}}
+)
 _ACCEPTED = _ok("Object", "The change was accepted.")
 _METRICS = {media: {"schema": {"type": "string"}} for media in ("text/plain", "application/openmetrics-text")}
 
@@ -175,9 +178,9 @@ _DATA = (
           _ok("DeleteDone"), _WRITE, _KEY_WRITE),
     Route("GET /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.scan, "scan",
           "List one page of a range in key order. Each page is a separate snapshot.",
-          _ok("ScanResult", "A page, or a count.", "Kv-Applied-Index", "Kv-Age-Ms"), _PAST_READ,
+          _ok("ScanResult", "A page, a page with folders, or a count.", "Kv-Applied-Index", "Kv-Age-Ms"), _PAST_READ,
           "keyspace prefix start end scanLimit cursor reverse consistency staleness keysOnly count snapshot at "
-          "timeout"),
+          "delimiter timeout"),
     Route("DELETE /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.delete, "deleteRange",
           "Delete one page of a range or prefix. Repeat with the cursor to continue.",
           _ok("RangeDeleted"), _WRITE, f"keyspace prefix start end all deleteLimit cursor timeout {_ONCE}"),
@@ -439,7 +442,7 @@ _NODE = (
           _ok("Limits", "The limits."), (Code.INVALID,)),
     Route("GET /v1/whoami", Need.IDENTITY, lambda api: whoami, "whoami",
           "Get the caller's name, role and grants.",
-          _ok("Object", "The caller."), _LIST),
+          _ok("Caller", "The caller."), _LIST),
     Route("GET /v1/events", Need.MONITOR, lambda api: api.events.handle, "events",
           "Stream the dashboard's server-sent events: hello, map and beat. See docs/dashboard.md.",
           _media("An open-ended event stream.", {"text/event-stream": {}}), (Code.INVALID, Code.OVERLOADED),
