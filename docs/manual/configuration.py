@@ -36,6 +36,8 @@ def default_of(setting: Setting) -> str:
     others = {"log-format": LOG_FORMATS[0], "log-level": LOG_LEVELS[1], "processes": 1}
     if setting.name in others:
         return f"`{others[setting.name]}`"
+    if setting.name == "initial-credentials":
+        return "none"
     field = {one.name: one for one in fields(NodeConfig)}[setting.field]
     value = field.default
     if setting.name in ("name", "data"):

@@ -87,6 +87,7 @@ class Founding:
         self._identity = identity
         self._api = api
         self._rng = rng
+        self.is_waiting = False  # the last attempt could not reach the nodes that it needs
 
     async def run(self) -> NodeIdentity:
         """Return the identity to store. It lists the founders only if this node is one of them.
@@ -109,12 +110,13 @@ class Founding:
                 while True:
                     try:
                         identity = await (self._join(config.join) if config.join else self._found())
+                        self.is_waiting = False
                         if identity is not None:
                             return identity
                     except Unavailable as error:
                         if error.message != missing:
                             logger.info("waiting for the cluster: %s", error.message)
-                        missing = error.message
+                        missing, self.is_waiting = error.message, True
                     await asyncio.sleep(PAUSE_SECONDS)
         except TimeoutError:
             raise StartedTooEarly(

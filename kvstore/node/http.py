@@ -89,9 +89,11 @@ class NodeHttp:
         memory: Memory,
         *,
         founding_state: Callable[[], dict[str, object]],
+        is_waiting: Callable[[], bool] = lambda: False,
         tls: NodeTls | None = None,
         dialer: PeerDialer = PLAINTEXT,
     ) -> None:
+        self._is_waiting = is_waiting
         self._tls = tls
         self._dialer = dialer
         self._config = config
@@ -198,7 +200,7 @@ class NodeHttp:
             await runner.cleanup()
 
     async def _alive(self, _: web.Request) -> web.Response:
-        response = web.json_response({"alive": True, "cluster": None})
+        response = web.json_response({"alive": True, "cluster": None, "waiting": self._is_waiting()})
         response.force_close()
         return response
 

@@ -37,6 +37,7 @@ class StoredIdentity:
         self._config = config
         self._log = stores.log
         self._members = members
+        self._founding: Founding | None = None
         self._format_damage = stores.format_damage
         self._damage = ""  # of the MEMBER file
         try:
@@ -63,7 +64,8 @@ class StoredIdentity:
     async def bootstrap_or_join(self, host: HostDriver, peers: PeerClient, rng: random.Random) -> None:
         """Bootstrap or join the cluster, and write the initial state of this node's first shards."""
         if self._saved is None:
-            identity = await Founding(self._config, self.current, peers, rng).run()
+            self._founding = Founding(self._config, self.current, peers, rng)
+            identity = await self._founding.run()
         else:
             identity = await self._replace_former(self._saved, peers)
         loop = asyncio.get_running_loop()
@@ -75,6 +77,10 @@ class StoredIdentity:
             await written
         self._store(identity)
         logger.info("member of cluster %s", identity.cluster)
+
+    def is_waiting(self) -> bool:
+        """Whether the node has no cluster yet because other nodes do not answer."""
+        return self._founding is not None and self._founding.is_waiting
 
     async def _replace_former(self, own: Membership, peers: PeerClient) -> NodeIdentity:
         try:

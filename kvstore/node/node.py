@@ -127,6 +127,7 @@ class Node:
         self._dialer = PLAINTEXT
         self.etcd: NodeEtcd | None = None
         self._stores: NodeStores | None = None
+        self.has_founded = False  # in this start, the node formed a new cluster with the other initial members
         self.verifies = False  # check every page of the files before opening them
         self.crash_guard: CrashGuard | None = None  # set by a program that owns its process
 
@@ -246,6 +247,7 @@ class Node:
         if not stored.current.cluster:
             await server.serve_founding()
             await stored.bootstrap_or_join(host, peers, self.seeded())
+            self.has_founded = bool(stored.current.founders)
         identity, membership = stored.current, stored.record_membership(environment.disk_health)
         environment.cluster_version.learn(identity.cluster_version)
         transport.identify(
@@ -472,6 +474,7 @@ class Node:
             self.metrics,
             self.host.environment.memory,
             founding_state=self.founding_state,
+            is_waiting=lambda: self._identity is not None and self._identity.is_waiting(),
             tls=self.tls,
             dialer=self._dialer,
         )

@@ -237,6 +237,7 @@ def test_who_listens_everywhere_advertises_what_the_founders_list_says(tmp_path:
 
 def test_every_field_of_a_node_can_be_set() -> None:
     assert {setting.field for setting in SETTINGS} == {field.name for field in fields(NodeConfig)} | {
+        "initial_credentials",
         "log_format",
         "log_level",
         "processes",

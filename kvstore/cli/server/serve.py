@@ -29,6 +29,7 @@ import click
 from kvstore.base.errors import NodeRemoved, StartRefused, StorageFault
 from kvstore.cli.server import logs
 from kvstore.cli.server.host_memory import anonymous_bytes
+from kvstore.cli.server.initial_credentials import add_credentials
 from kvstore.cli.server.root_token_file import reload_root_tokens
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
@@ -174,7 +175,7 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
             if supervised or settings.secret_file or settings.root_token_file or settings.config.tls_cert:
                 _on_hangup(node, settings.secret_file, settings.root_token_file)
             began = loop.time()
-            await _serve(node, guard, stop_requested, supervised=supervised)
+            await _serve(node, guard, stop_requested, settings, supervised=supervised)
             guard.limit(0)
             if not stop.is_set():
                 await asyncio.wait([stop_requested], timeout=began + RESTART_SECONDS_MIN - loop.time())
@@ -188,7 +189,9 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
         stop_requested.cancel()
 
 
-async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], *, supervised: bool) -> None:
+async def _serve(
+    node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], settings: ServeSettings, *, supervised: bool
+) -> None:
     """Run the node until it has stopped, on request or because a file is damaged."""
     from kvstore.cli.server.host_link import attend, start
     from kvstore.system.collector import Collector
@@ -211,8 +214,10 @@ async def _serve(node: Node, guard: CrashGuard, stop_requested: asyncio.Future[A
         attending = tasks.create_task(attend(node)) if supervised else None
         release = allocator.release_under_pressure(anonymous_bytes, memory.budget, memory.lasting_tls.shed)
         releasing = tasks.create_task(release)
+        adding = tasks.create_task(add_credentials(node, settings.initial_credentials))
         await _first_of(stop_requested, node.fatal)
         releasing.cancel()
+        adding.cancel()
         if attending is not None:
             attending.cancel()
     await _die_if_failed(node)

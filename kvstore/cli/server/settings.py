@@ -20,8 +20,10 @@ from typing import Any
 from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.security import is_loopback
 from kvstore.cli.server.host_memory import node_budget, parse_size
+from kvstore.cli.server.initial_credentials import read_credentials
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
@@ -44,6 +46,7 @@ class ServeSettings:
     warnings: tuple[str, ...] = ()  # logged at startup
     root_token_file: Path | None = None
     processes: int = 1
+    initial_credentials: PolicyDocument | None = None
     values: Mapping[str, Any] = field(default_factory=dict, compare=False)  # as given, by setting name
 
 
@@ -200,10 +203,10 @@ SETTINGS = (
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
     Setting("labels", "labels", _labels, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
-            "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other, "
-            "not clients. This or --root-token-file is required beyond loopback. It "
-            "authenticates nodes to each other and encrypts gossip datagrams. It does not restrict clients, who can "
-            "also add and remove members (see --root-token-file), or encrypt connections (see --tls-cert)."),
+            "File with the shared cluster secret (two lines during rotation). This or --root-token-file is required "
+            "beyond loopback. It authenticates nodes to each other and encrypts gossip datagrams. It does not "
+            "restrict clients, who can also add and remove members (see --root-token-file), or encrypt connections "
+            "(see --tls-cert)."),
     Setting("secret-mode", "secret_mode", lambda raw: Phase(_choice(*Phase)(raw)), "accept|send|require",
             "To add a secret to a running cluster, do a rolling restart in each mode, in this order. Only require "
             "rejects nodes without the secret. [require]"),
@@ -212,6 +215,8 @@ SETTINGS = (
     Setting("root-token-file", "root_tokens", _path, "FILE",
             "Turn on client authentication. The file holds the root token (two lines during rotation), is the same "
             "on all nodes, and is reloaded on SIGHUP."),
+    Setting("initial-credentials", "initial_credentials", lambda raw: read_credentials(_path(raw)), "FILE",
+            "Credentials to create when this node founds a cluster, in the format of GET /v1/policy."),
     Setting("auth-mode", "auth_mode", _auth_mode, "accept|require",
             "With accept, callers without credentials keep full access; use it only during a rollout. [require]"),
     Setting("audit-log", "audit_log", _path, "FILE",
@@ -349,10 +354,11 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     for name in ("name", "data"):
         if name not in chosen:
             raise StartRefused(f"--{name} is missing (or KVSTORE_{name.upper()}, or {name} in the --config file)")
-    if "auth_mode" in chosen and root_token_file is None:
-        raise StartRefused("--auth-mode needs --root-token-file; without it, authentication is off")
+    for name in ("auth-mode", "initial-credentials"):
+        if name in values and root_token_file is None:
+            raise StartRefused(f"--{name} needs --root-token-file; without it, authentication is off")
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
-    processes = chosen.pop("processes", 1)
+    processes, initial_credentials = chosen.pop("processes", 1), chosen.pop("initial_credentials", None)
     chosen["memory_bytes"] = node_budget(chosen.get("memory_bytes"), processes, warnings.append)
     if "tls_mode" in chosen and "tls_cert" not in chosen:
         raise StartRefused("--tls-mode needs --tls-cert, --tls-key and --tls-ca")
@@ -367,6 +373,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
         warnings=tuple(warnings),
         root_token_file=root_token_file,
         processes=processes,
+        initial_credentials=initial_credentials,
         values=values,
     )
 
