@@ -6,7 +6,10 @@
 #   docker compose --profile five up -d      add n4 and n5
 #   docker compose --profile archive up -d   add a follower that archives to a volume; see docs/archive.md
 #   docker compose exec n1 kvctl status      once the nodes have started, after a few seconds
-#   docker compose down                      stop the cluster; add -v to delete its data
+#
+# To stop everything, name the profiles: Compose v2 otherwise leaves their containers and volumes. -v deletes the data.
+#
+#   docker compose --profile five --profile archive down
 #
 # Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:
 # clients are not authenticated unless you add deploy/compose.secure.yml. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.

@@ -13,8 +13,10 @@ rule_files:
 
 scrape_configs:
   - job_name: kvstore
-    static_configs:
-      - targets: ["n1:7001", "n2:7002", "n3:7003"]
+    static_configs:  # instance is the node's name, as in kvctl
+      - {targets: ["n1:7001"], labels: {instance: n1}}
+      - {targets: ["n2:7002"], labels: {instance: n2}}
+      - {targets: ["n3:7003"], labels: {instance: n3}}
       # List every node of a host with --processes: each exports the supervisor's metrics, also while another is down.
       # - {targets: ["host-a:7001"], labels: {instance: a}}
       # - {targets: ["host-a:7002"], labels: {instance: a.2}}
@@ -28,10 +30,7 @@ scrape_configs:
         type: A
         port: 7005
         refresh_interval: 10s
-    relabel_configs:  # instance is the node's name, as in kvctl
-      - source_labels: [instance, __address__]  # unless the target has one
-        regex: ";([a-zA-Z].*):[0-9]+"
-        target_label: instance
+    relabel_configs:
       - source_labels: [__meta_dns_name]
         regex: "(.+)"
         target_label: instance

@@ -1,24 +1,28 @@
 """The first start, with and without overlays, as the manual has it, where no image was built before.
 
 Method: the commands are taken out of the page and run in a copy of the project, under an address of its own, with
-each installed Compose. Prometheus and Grafana start as well; where their images are not on the machine, a container
-that does nothing stands in for each, so that nothing is downloaded.
+each installed Compose. Prometheus and Grafana start as well; where their images are not on the machine, nothing is
+downloaded: the machine's `prometheus` runs in a stand-in, and Grafana's does nothing.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 import shutil
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 import yaml
 
 from kvstore.client import SyncClient, Unauthenticated
+from kvstore.testing.polling import eventually
 from tests.compose.compose import BUILD_SECONDS_MAX, ROOT, Compose, engine_missing, own_address, run
 from tests.deploy.test_compose_file import generations, printed
 
@@ -28,6 +32,7 @@ PARTS = (
     "pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "deploy",
 )  # fmt: skip
 IDLE = 'FROM python:3.11-slim\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep infinity"]\n'
+PROMETHEUS = 'FROM python:3.11-slim\nCOPY prometheus /bin/\nENTRYPOINT ["/bin/prometheus"]\n'
 
 if missing := engine_missing():
     pytest.skip(missing, allow_module_level=True)
@@ -46,20 +51,24 @@ def follow(page: str, compose: Compose, command: list[str]) -> str:
         "COMPOSE_PROJECT_NAME": compose.project,
         "KVSTORE_PUBLISH": compose.address,
         "KVCTL": str(Path(sys.executable).with_name("kvctl")),
-        "HOSTS": f"n1,n2,n3,{compose.address}",
+        "HOSTS": f"n1,n2,n3,n4,n5,{compose.address}",
     }
     environment = os.environ | variables | compose.environment
     return run("sh", "-ec", script, seconds=BUILD_SECONDS_MAX, folder=compose.folder, environment=environment, given="")
 
 
 @pytest.fixture
-def stand_ins() -> Iterator[None]:
+def stand_ins(tmp_path_factory) -> Iterator[None]:
     wanted = re.findall(r"^    image: (\S+)$", (ROOT / "docker-compose.yml").read_text(), re.MULTILINE)
     assert len(wanted) == 2
     made = [image for image in wanted if not run("docker", "images", "-q", image).strip()]
     try:
         for image in made:
-            run("docker", "build", "-t", image, "-", given=IDLE)
+            context = tmp_path_factory.mktemp("image")
+            if "prometheus" in image:
+                shutil.copy(shutil.which("prometheus") or pytest.skip("needs prometheus"), context)
+            (context / "Dockerfile").write_text(PROMETHEUS if "prometheus" in image else IDLE)
+            run("docker", "build", "-t", image, str(context))
         yield
     finally:
         for image in made:
@@ -70,7 +79,8 @@ def stand_ins() -> Iterator[None]:
 def compose(tmp_path: Path, stand_ins: None) -> Iterator[Compose]:
     for part in PARTS:
         if (ROOT / part).is_dir():
-            shutil.copytree(ROOT / part, tmp_path / part, ignore=shutil.ignore_patterns("secrets", "__pycache__"))
+            left_out = shutil.ignore_patterns("secrets", "__pycache__")
+            shutil.copytree(ROOT / part, tmp_path / part, symlinks=True, ignore=left_out)
         else:
             shutil.copy(ROOT / part, tmp_path / part)
     image = f"kvstore:first-start-{os.getpid()}"
@@ -78,7 +88,7 @@ def compose(tmp_path: Path, stand_ins: None) -> Iterator[Compose]:
     try:
         yield one
     finally:
-        one("down", "-v", "--remove-orphans")
+        one("--profile", "five", "--profile", "archive", "down", "-v", "--remove-orphans")
         run("docker", "rmi", "--force", image)
 
 
@@ -130,6 +140,22 @@ def test_the_override_with_tls_and_authentication(compose, command):
     assert compose("exec", "-T", "n3", "kvctl", "get", "key").strip() == "value"
     with pytest.raises(Unauthenticated), SyncClient(endpoint, ca_file=secrets / "ca.crt") as kv:
         kv.get("key")
+
+    def scraped():
+        with (
+            suppress(OSError),
+            urlopen(f"http://{compose.address}:9090/api/v1/query?query=up==1", timeout=10) as answer,
+        ):
+            return {one["metric"]["instance"] for one in json.load(answer)["data"]["result"]}
+
+    compose.environment |= {"COMPOSE_FILE": "docker-compose.yml:deploy/compose.secure.yml"}
+    compose("--profile", "five", "--profile", "archive", "up", "-d")
+    eventually(lambda: scraped() == {*FOUNDERS, "n4", "n5"}, seconds=120)
+
+    (stop,) = re.findall(r"`docker compose ([^`]* down)`", (ROOT / "docs" / "operations.md").read_text())
+    compose(*stop.split(), "-v")
+    for kind in (("ps", "-a"), ("volume", "ls"), ("network", "ls")):
+        assert run("docker", *kind, "-q", "--filter", f"label=com.docker.compose.project={compose.project}") == ""
 
 
 def test_the_follower_archives_a_secure_cluster(compose):

@@ -37,7 +37,7 @@ def write_config(folder, port):
         text = text.replace(old, new)
     config = yaml.safe_load(text)
     (job,) = config["scrape_configs"]
-    del job["dns_sd_configs"], job["static_configs"][0]
+    del job["dns_sd_configs"], job["static_configs"][:3]
     (path := folder / "prometheus.yml").write_text(json.dumps(config))
     return path
 
@@ -47,7 +47,7 @@ def write_config(folder, port):
 async def test_a_restart_of_the_first_node_is_reported(tmp_path):
     port, secrets = two_free_ports(), tmp_path / "secrets"
     flags = f"--name a --data a --listen 127.0.0.1:{port} --processes 2 --reserve-bytes 0".split()
-    flags += secure_flags(secrets, ("127.0.0.1", "n1"))
+    flags += secure_flags(secrets, ("127.0.0.1", "localhost"))
     access = "--ca-file", str(secrets / "ca.crt"), "--token-file", str(secrets / "root-token")
 
     async def kvctl(*arguments):
