@@ -14,6 +14,7 @@ RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --only-binary :a
 # Install kvstore under a separate prefix, so that it becomes a small layer of its own.
 FROM dependencies AS package
 COPY pyproject.toml README.md LICENSE* ./
+COPY deploy deploy
 COPY raft raft
 COPY kvstore kvstore
 RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --no-deps --prefix /package .

@@ -41,6 +41,7 @@ nav:
       - index.md
       - tutorial.md
       - installing.md
+      - production.md
   - Concepts:
       - concepts.md
       - keyspaces.md
@@ -48,6 +49,7 @@ nav:
   - Building applications:
       - client.md
       - http.md
+      - other-languages.md
       - etcd.md
       - transactions.md
       - watch.md

@@ -23,6 +23,8 @@ Invariant: a summary repeats the command's own short help (tests/cli/test_help),
 KVSTORE: Sections = {
     "Commands": {
         "serve": ("server.serve:serve", "Run one node of the store, or several as one host."),
+        "install": ("deploy.install:install", "Install and start a host from `kvctl bundle`."),
+        "uninstall": ("deploy.install:uninstall", "Stop and remove the services of `kvstore install`."),
         "dev": ("server.dev:dev", "Run a local development cluster."),
         "worker": ("server.worker:worker", "Execute the workflows of one or more Python modules."),
     },
@@ -83,6 +85,7 @@ KVCTL: Sections = {
         "keyspaces": ("admin.keyspaces:keyspaces", "List the keyspaces with their usage, or manage one."),
         "tokens": ("admin.tokens:tokens", "Create, list, update, rotate and revoke credentials."),
         "whoami": ("admin.tokens:whoami", "Show your name, role and grants."),
+        "bundle": ("deploy.bundle:bundle", "Write the files for a secure cluster."),
         "certs": ("admin.certs:certs", "Create TLS certificates."),
     },
 }

@@ -10,6 +10,7 @@ Invariant: lines are numbered from the node's start, so a loss anywhere further 
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import logging
 import os
@@ -47,7 +48,8 @@ class AuditLog:
             try:
                 os.close(_open(path))
             except OSError as error:
-                raise StartRefused(f"--audit-log {path}: {error.strerror}") from None
+                hint = "; the systemd unit can write to /var/log/kvstore/" if error.errno == errno.EROFS else ""
+                raise StartRefused(f"--audit-log {path}: {error.strerror}{hint}") from None
             self._file = QueuedOutput(partial(_append, path), self._divert)
             self._file.notice = None  # every line is an event
 

@@ -84,7 +84,7 @@ def imitate(monkeypatch, trait, operations=("PutObject", "CompleteMultipartUploa
     monkeypatch.setattr(S3Store, "_new_client", changed)
 
 
-def _command(weed, folder, port):
+def weed_command(weed, folder, port):
     identity = {"name": "tester", "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}]}))
     others = ("master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc")
@@ -112,7 +112,7 @@ def s3_server(tmp_path_factory):
     weed = shutil.which("weed") or pytest.skip("needs SeaweedFS: weed is not on PATH")
     folder, port = tmp_path_factory.mktemp("seaweedfs"), free_port()
     endpoint, log = f"http://127.0.0.1:{port}", folder / "log"
-    command = _command(weed, folder, port)
+    command = weed_command(weed, folder, port)
     with log.open("wb") as output:
         process = subprocess.Popen(
             command,

@@ -63,7 +63,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
         "keyspaces set default --quota 1GiB",
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag", "time", "time correct"),
-        *("certs ca", "certs node n1", "certs client app"),
+        *("certs ca", "certs node n1", "certs client app", "bundle cluster --host n1=10.0.0.1"),
         "tokens list",
         *("queue put q a", "queue stats q"),
         *("workflows start order --id 1", "workflows show 1", "workflows list"),
@@ -87,7 +87,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     codes = json.loads(result.stdout.splitlines()[-1])
     assert [command for command in succeeding if codes[command]] == [], result.stderr
     assert result.stderr.count("UNSUPPORTED") == 1, "only a node's data directory needs POSIX"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "certs", "folder"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "certs", "cluster", "folder"]
 
 
 def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

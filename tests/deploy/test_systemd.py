@@ -40,13 +40,12 @@ def test_its_command_and_what_it_says_of_exit_codes_fit_the_program() -> None:
     assert flags <= {setting.name for setting in SETTINGS} | {"config"}, flags
     assert command.startswith(f"{PROGRAM} serve ")
     assert "RestartPreventExitStatus=2" in text  # of cli/server/serve: refused to start
-    assert "LoadCredential=secret:" in text
-    assert "${CREDENTIALS_DIRECTORY}/secret" in command
+    assert not re.search("^LoadCredential", text, re.MULTILINE), "a reload would read a stale copy"
 
 
 def test_the_followers_command_takes_the_example_settings(tmp_path: Path) -> None:
-    text = FOLLOWER_UNIT.read_text().replace("/run/credentials/kvstore-archive.service", str(tmp_path))
-    (tmp_path / "archive_key").write_text("ab" * 32)
+    text = FOLLOWER_UNIT.read_text().replace("/etc/kvstore/archive", str(tmp_path))
+    (tmp_path / "key").write_text("ab" * 32)
     settings = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
     (command,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
     program, group, name, *arguments = Template(command).substitute(settings).split()

@@ -24,7 +24,10 @@ BLOCK = re.compile(r"(?:Save this as `([\w.]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re
 # tests/cli/test_readme.py and test_samples.py run these against `kvstore dev`.
 ON_THREE_NODES = {f"{name}.md" for name in ["README", "tutorial", "client", "watch", "leases", "http", "failures"]}
 # Their shell samples install, configure or start a cluster.
-OWN_CLUSTER = {"etcd.md", "etcd-migration.md", "installing.md", "keyspaces.md", "security.md"}
+OWN_CLUSTER = {
+    f"{name}.md" for name in ["etcd", "etcd-migration", "installing", "keyspaces", "other-languages", "security"]
+}
+OWN_CLUSTER.add("production.md")  # its commands reach other machines: only tests/deploy/test_production.py may run them
 GUIDES = (
     "workflows.md",
     "workflows-sql.md",

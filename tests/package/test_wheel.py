@@ -20,11 +20,10 @@ from kvstore import __version__
 from tests.cli.test_dev import dev
 from tests.cli.test_readme import matches, take, tour
 from tests.manual.test_samples import samples
+from tests.package.sources import copy_sources
 from tests.package.test_lock_file import declared
 
-ROOT = Path(__file__).parents[2]
 INSTALL_SECONDS_MAX = 170
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "jepsen")
 NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.backup.s3")
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
@@ -74,14 +73,21 @@ class Installed:
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     folder = tmp_path_factory.mktemp("package")
     source, environment = folder / "source", folder / "environment"
-    source.mkdir()
-    for name in SOURCES:  # a copy: a build leaves things behind
-        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
-        copy(ROOT / name, source / name)
+    copy_sources(source)
     (step,) = [one for one in samples("installing.md") if one.language == "sh"]
+    links = folder / "links"
+    links.mkdir()
     code = step.code.replace("/opt/kvstore", str(environment)).replace("python3 ", f"{sys.executable} ")
-    command = ["bash", "-e", "-c", code]
-    ended = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX)
+    code = code.replace("/usr/local/bin", str(links)).replace("[etcd,s3]", "")  # tests/deploy installs the extras
+    code += f"{environment}/bin/pip wheel --quiet --no-deps --wheel-dir dist .\n"
+    ended = subprocess.run(
+        ["bash", "-e", "-c", code],
+        cwd=source,
+        env=os.environ | {"PATH": f"{links}:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        timeout=INSTALL_SECONDS_MAX,
+    )
     assert ended.returncode == 0, ended.stderr
     assert step.output is not None
     assert matches(step.output, ended.stdout)
@@ -116,6 +122,8 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
     with zipfile.ZipFile(installed.wheel) as archive:
         names = set(archive.namelist())
         metadata = archive.read(f"kvstore-{__version__}.dist-info/METADATA").decode()
+        unit = archive.read("kvstore/cli/deploy/files/kvstore.service")
+    assert b"ExecStart=" in unit, "the content, and not a link"
     assert {f"{package}/py.typed" for package in ("kvstore", "raft", "jepsen")} <= names
     assert {"kvstore/api/dashboard/page.html", "jepsen/real/preload.c"} <= names
     assert any(name.endswith("licenses/LICENSE") for name in names)

@@ -1,0 +1,163 @@
+"""kvctl bundle: write or update the files of a secure cluster. Works offline.
+
+Invariant: an option that is left out keeps the bundle's value, so any run can be repeated.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+from collections import Counter
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec.structs import asdict, replace
+
+from kvstore.cli import failure
+from kvstore.cli.deploy.contents import AWS_CREDENTIALS, ENCRYPTION_KEY
+from kvstore.cli.deploy.description import ARCHIVE, CLIENT_FILE, PROMETHEUS, Archive, Bundle, Host, ip_of
+from kvstore.cli.deploy.directory import BundleDirectory, Update
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note, print_json, visible
+from kvstore.cli.target import Target, kvctl_command
+from kvstore.transport.certificates import LEAF_DAYS
+
+RENEW_WITHIN = timedelta(days=30)
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+@click.command(
+    epilog="\b\nExamples:\n"
+    "  kvctl bundle cluster --host n1=10.0.0.1,zone=a --host n2=10.0.0.2,zone=b --host n3=10.0.0.3,zone=c\n"
+    "  kvctl bundle cluster --host n4=10.0.0.4,zone=b --remove n2\n"
+    "  kvctl bundle cluster --renew"
+)
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--host",
+    "hosts",
+    type=Host.parse,
+    multiple=True,
+    metavar="NAME=ADDRESS[:PORT][,zone=Z]",
+    help="Add a host, or change one. Repeatable. [port: 7001]",
+)
+@click.option("--remove", multiple=True, metavar="NAME", help="Drop a host that has left the cluster. Repeatable.")
+@click.option("--processes", type=int, metavar="N", help="Nodes on each host, with consecutive ports. [1]")
+@click.option("--etcd/--no-etcd", default=None, help="Serve the etcd API on port 2379. [no]")
+@click.option("--extra-name", multiple=True, metavar="HOST", help="A further name in all certificates. Repeatable.")
+@click.option("--renew", is_flag=True, help="Issue new certificates for all hosts.")
+@click.option("--days", type=click.IntRange(1, 36_500), default=LEAF_DAYS, help="Validity of new certificates. [365]")
+@click.option("--archive", metavar="URL", help="Back up continuously to s3://BUCKET/PREFIX or a directory; or `none`.")
+@click.option("--archive-host", metavar="NAME", help="The host that runs the archive's follower. [the last one]")
+@click.option("--s3-endpoint", metavar="URL", help="The archive's server, if it is not Amazon S3.")
+@click.option("--s3-instance-role/--no-s3-instance-role", default=None, help="Use the cloud's metadata service. [no]")
+@click.option("--s3-credentials-file", type=_FILE, help="An AWS credentials file for the follower.")
+@click.option("--encryption-key-file", type=_FILE, help="Encrypt the archive with this key.")
+@kvctl_command
+async def bundle(target: Target, directory: Path, renew: bool, days: int, **options: Any) -> None:
+    """Write the files for a secure cluster.
+
+    DIR gets a CA and the secrets, one folder for each host, an environment file for kvctl, and the configuration for
+    Prometheus. Copy each host's folder to its machine, and run `kvstore install` on it there.
+
+    Run the command again to change the bundle. Options that you leave out keep their values, and the secrets stay.
+    """
+    try:
+        stored = BundleDirectory(directory)
+        described = _describe(stored.current, **options)
+        for name, option in ((AWS_CREDENTIALS, "s3_credentials_file"), (ENCRYPTION_KEY, "encryption_key_file")):
+            if options[option] is not None:
+                stored.adopt(name, options[option])
+        update = stored.plan(described, renew=renew, days=days)
+    except ValueError as error:
+        raise CommandFailed("INVALID", str(error), exit_code=failure.USAGE) from None
+    except OSError as error:
+        raise CommandFailed("IO_ERROR", failure.describe_os_error(error), hint="nothing was changed") from None
+    changed = {name.partition("/")[0] for name in stored.write(described, update)}
+    for warning in _warnings(described, update):
+        note(f"warning: {warning}")
+    hosts = [host.name for host in described.hosts if host.name in changed]
+    if target.json:
+        expiry = {name: f"{time:%Y-%m-%dT%H:%M:%SZ}" for name, time in update.expiry.items()}
+        print_json({"directory": str(stored.path), "changed": hosts, "issued": update.issued, "expires": expiry})
+        return
+    verb = "created" if stored.current is None else "updated" if changed else "no change in"
+    click.echo(visible(f"{verb} {directory}"))
+    click.echo(f"the certificates are valid until {min(update.expiry.values()):%Y-%m-%d}")
+    for name in hosts:
+        click.echo(visible(f"copy {directory / name} to {name}, and run there as root: kvstore install {name}"))
+    if PROMETHEUS in changed:
+        click.echo(visible(f"copy {directory / PROMETHEUS} to Prometheus"))
+    if stored.current is None:
+        click.echo(visible(f"then check the cluster: . {shlex.quote(str(directory / CLIENT_FILE))} && kvctl doctor"))
+
+
+def _describe(
+    current: Bundle | None,
+    *,
+    hosts: tuple[Host, ...],
+    remove: tuple[str, ...],
+    processes: int | None,
+    etcd: bool | None,
+    extra_name: tuple[str, ...],
+    **archive_options: Any,
+) -> Bundle:
+    """The bundle with the options applied. Raises ValueError."""
+    fields: dict[str, Any] = asdict(current) if current else {"id": secrets.token_hex(8), "hosts": ()}
+    by_name = {host.name: host for host in fields["hosts"]}
+    for name, count in Counter([*(host.name for host in hosts), *remove]).items():
+        if count > 1:
+            raise ValueError(f"the host {name} is given twice")
+    for name in remove:
+        if by_name.pop(name, None) is None:
+            note(visible(f"the bundle has no host {name!r}"))
+    for host in hosts:  # a new address must not cost a host its zone
+        labels = by_name[host.name].labels if host.name in by_name else {}
+        by_name[host.name] = replace(host, labels=labels | host.labels)
+    names = [str(ip_of(name) or name.lower()) for name in (*fields.get("extra_names", ()), *extra_name)]
+    fields |= {"hosts": tuple(by_name.values()), "extra_names": tuple(dict.fromkeys(names))}
+    fields |= {name: value for name, value in (("processes", processes), ("etcd", etcd)) if value is not None}
+    fields["archive"] = _archive(fields.get("archive"), list(by_name), **archive_options)
+    return Bundle(**fields)
+
+
+def _archive(current: Archive | None, hosts: list[str], *, archive: str | None, **options: Any) -> Archive | None:
+    given = {name: value for name, value in options.items() if value is not None}
+    if archive == "none" or (archive is None and current is None):
+        if given:
+            raise ValueError(f"--{min(given).replace('_', '-')} needs --archive URL")
+        return None
+    # The last host is installed last, when there is a cluster to check its follower against.
+    fields: dict[str, Any] = asdict(current) if current else {"host": hosts[-1] if hosts else ""}
+    if archive is not None:
+        fields["url"] = archive.rstrip("/")
+        if archive.startswith("/"):
+            fields |= {"s3_endpoint": "", "s3_instance_role": False}
+    if "archive_host" in given:
+        fields["host"] = given["archive_host"]
+    elif fields["host"] not in hosts and hosts and not fields["url"].startswith("/"):  # a directory does not move
+        fields["host"] = hosts[-1]
+    return Archive(**fields | {name: given[name] for name in ("s3_endpoint", "s3_instance_role") if name in given})
+
+
+def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
+    zones = Counter(host.labels.get("zone") for host in bundle.hosts)
+    if len(bundle.hosts) < 3:
+        yield "with fewer than three hosts, the cluster stops when one fails"
+    elif None in zones and len(zones) > 1:
+        yield "only some hosts have a zone"
+    elif len(zones) == 2:
+        yield "with only two zones, the cluster can stop when one fails"
+    if min(update.expiry.values()) < datetime.now(UTC) + RENEW_WITHIN:
+        yield f"a certificate is valid only until {min(update.expiry.values()):%Y-%m-%d}; --renew issues new ones"
+    if (archive := bundle.archive) is None:
+        yield "the cluster has no backup; --archive URL adds one"
+    elif archive.is_directory:
+        yield f"the archive is lost with {archive.host}, unless {archive.url} is on another machine's volume"
+    elif not archive.s3_instance_role:
+        environment = update.files[f"{archive.host}/{ARCHIVE}/env"]
+        if not any(name in environment for name in (b"AWS_SHARED", b"AWS_ACCESS", b"AWS_CONFIG", b"AWS_WEB")):
+            yield "the follower has no credentials for the bucket: use --s3-credentials-file or --s3-instance-role"

@@ -1,0 +1,178 @@
+"""Reads and updates the directory of a bundle.
+
+Invariant: the CA, the secrets and the operator's own files are written once, and are never replaced.
+Invariant: everything is read and checked before the first write, so a refusal changes nothing.
+Invariant: only the owner can read any part of a bundle.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from cryptography import x509
+
+from kvstore.backup.encryption import InvalidKeyFile, Keys
+from kvstore.base.limits import MIB
+from kvstore.cli.deploy import contents, node_settings
+from kvstore.cli.deploy.contents import ENCRYPTION_KEY, Files, Secrets
+from kvstore.cli.deploy.description import ARCHIVE, BUNDLE_FILE, FOLLOWER_UNIT, SECRETS, SETTINGS_FILE, Bundle, Host
+from kvstore.cli.server.root_token_file import read_root_tokens
+from kvstore.cli.server.secret_file import read_secrets
+from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.system.private_files import create_private, make_private_directory
+from kvstore.transport.certificates import KeyPair, hosts_of, make_ca, make_node
+
+_T = TypeVar("_T")
+_ASSIGNMENT = re.compile(r"\s*([#;].*|[A-Za-z_][A-Za-z0-9_]*=.*)?")
+
+
+@dataclass
+class Update:
+    """The files that a bundle should hold."""
+
+    files: Files = field(default_factory=dict)
+    issued: list[str] = field(default_factory=list)  # hosts with a new certificate
+    expiry: dict[str, datetime] = field(default_factory=dict)  # of each host's certificate
+
+
+class BundleDirectory:
+    """Its methods raise ValueError for a file with bad content, and OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+        self.current: Bundle | None = None
+        self._new: Files = {}  # what is written once, and does not exist yet
+        if (path / BUNDLE_FILE).exists():
+            self.current = self._parse(BUNDLE_FILE, lambda data: msgspec.json.decode(data, type=Bundle))
+        elif path.exists() and any(path.iterdir()):
+            raise ValueError(f"{path} is neither empty nor a bundle: it has no {BUNDLE_FILE}")
+        else:
+            ca = make_ca()
+            self._new = {f"{SECRETS}/ca.crt": ca.cert, f"{SECRETS}/ca.key": ca.key, ".gitignore": b"*\n"}
+            for name in ("secret", "root-token", "prometheus-token"):
+                self._new[f"{SECRETS}/{name}"] = f"kvs_{secrets.token_urlsafe(32)}\n".encode()
+        if not (path / SETTINGS_FILE).exists():
+            self._new[SETTINGS_FILE] = node_settings.TEMPLATE.encode()
+
+    def adopt(self, name: str, source: Path) -> None:
+        """Keep a copy of `source` for the follower. An existing key is the only way to read the archive."""
+        relative, data = f"{ARCHIVE}/{name}", read_bounded(source, MIB)
+        if name == ENCRYPTION_KEY:
+            _check_keys(source)
+            if (self.path / relative).exists() and self._read(relative) != data:
+                raise ValueError(f"the archive already has a key; to rotate it, edit {self.path / relative}")
+        self._new[relative] = data
+
+    def plan(self, bundle: Bundle, *, renew: bool, days: int) -> Update:
+        known = self._secrets()
+        settings = self._parse(SETTINGS_FILE, lambda data: node_settings.parse_settings(decode_text(data), bundle))
+        follower = self._follower_files() if bundle.archive else {}
+        update = Update(self._new | contents.shared_files(bundle, known, self.path))
+        for host in bundle.hosts:
+            names = [host.address, *bundle.extra_names, "localhost", "127.0.0.1", "::1"]
+            if renew or (pair := self._certificate(host, names)) is None:
+                ca = KeyPair(known.ca, self._read(f"{SECRETS}/ca.key"))
+                pair = make_node(ca, host.name, names, days=days)
+                update.issued.append(host.name)
+            update.expiry[host.name] = x509.load_pem_x509_certificate(pair.cert).not_valid_after_utc
+            files = contents.host_files(bundle, host, known, pair, settings[host.name], follower)
+            update.files |= {f"{host.name}/{name}": data for name, data in files.items()}
+        update.files[BUNDLE_FILE] = contents.pretty(bundle)  # last, so an interrupted run can be repeated
+        return update
+
+    def write(self, bundle: Bundle, update: Update) -> list[str]:
+        """Returns the paths that changed."""
+        make_private_directory(self.path)
+        self.path.chmod(0o700)
+        changed = []
+        for host in self.current.hosts if self.current else ():
+            folder = self.path / host.name
+            if all(one.name != host.name for one in bundle.hosts):
+                if folder.exists():
+                    shutil.rmtree(folder)
+                continue
+            for path in (folder / FOLLOWER_UNIT, *folder.glob(f"{ARCHIVE}/*")):
+                if (name := path.relative_to(self.path).as_posix()) not in update.files and path.is_file():
+                    path.unlink()
+                    changed.append(name)
+        for name, data in update.files.items():
+            path = self.path / name
+            if not path.exists() or path.read_bytes() != data:
+                _replace(path, data)
+                changed.append(name)
+        return changed
+
+    def _read(self, name: str) -> bytes:
+        return self._new[name] if name in self._new else read_bounded(self.path / name, MIB)
+
+    def _parse(self, name: str, parse: Callable[[bytes], _T]) -> _T:
+        try:
+            return parse(self._read(name))
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"{self.path / name}: {error}") from None
+
+    def _secrets(self) -> Secrets:
+        folder = self.path / SECRETS
+        if self.current is None:
+            monitor = self._read(f"{SECRETS}/prometheus-token").decode().strip()
+        else:  # the operator edits these to rotate them
+            read_secrets(folder / "secret")
+            read_root_tokens(folder / "root-token")
+            monitor = read_root_tokens(folder / "prometheus-token")[0]
+            self._parse(f"{SECRETS}/ca.crt", x509.load_pem_x509_certificates)
+        ca, cluster, root_token = (self._read(f"{SECRETS}/{name}") for name in ("ca.crt", "secret", "root-token"))
+        return Secrets(ca, cluster, root_token, monitor)
+
+    def _certificate(self, host: Host, names: list[str]) -> KeyPair | None:
+        """The host's certificate, if it has one for all of `names`."""
+        try:
+            pair = KeyPair(self._read(f"{host.name}/node.crt"), self._read(f"{host.name}/node.key"))
+            return pair if set(names) <= set(hosts_of(x509.load_pem_x509_certificate(pair.cert))) else None
+        except (FileNotFoundError, ValueError):
+            return None
+
+    def _follower_files(self) -> Files:
+        folder = self.path / ARCHIVE
+        if not (folder / "env").exists():
+            self._new[f"{ARCHIVE}/env"] = contents.FOLLOWER_TEMPLATE.encode()
+        if (folder / ENCRYPTION_KEY).exists():
+            _check_keys(folder / ENCRYPTION_KEY)
+        names = {f"{ARCHIVE}/{path.name}" for path in folder.glob("*") if path.is_file()}
+        names |= {name for name in self._new if name.startswith(f"{ARCHIVE}/")}
+        files = {name.partition("/")[2]: self._read(name) for name in sorted(names)}
+        return files | {"env": self._parse(f"{ARCHIVE}/env", _assignments)}
+
+
+def _assignments(data: bytes) -> bytes:
+    """systemd skips any other line, so a retention or a credential would silently be missing."""
+    lines = decode_text(data).split("\n")
+    for number, line in enumerate(lines, 1):
+        if not _ASSIGNMENT.fullmatch(line):
+            raise ValueError(f"line {number} is not NAME=VALUE")
+    return "".join(f"{line}\n" for line in lines if line.strip()[:1] not in "#;").encode()
+
+
+def _check_keys(path: Path) -> None:
+    try:
+        Keys.load(str(path))
+    except InvalidKeyFile as error:
+        raise ValueError(f"{error}. Create a key with: openssl rand -hex 32") from None
+
+
+def _replace(path: Path, data: bytes) -> None:
+    make_private_directory(path.parent)
+    new = path.with_name(f".{path.name}.new")
+    with create_private(new) as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    new.replace(path)

@@ -1,0 +1,156 @@
+"""A host's folder from a bundle, and its installed copy in /etc/kvstore.
+
+Invariant: a folder is checked as a node would check it, before any of its files is installed.
+Invariant: a file is replaced in one step, and only root and its service can ever read it.
+"""
+
+from __future__ import annotations
+
+import grp
+import os
+import sysconfig
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from kvstore.base.errors import StartRefused
+from kvstore.base.limits import MIB
+from kvstore.cli.deploy import node_settings
+from kvstore.cli.deploy.description import (
+    ARCHIVE,
+    BUNDLE_FILE,
+    CLIENT_FILE,
+    DATA,
+    ETC,
+    FOLLOWER_UNIT,
+    HOST_FILE,
+    NODE_UNIT,
+    PROGRAMS,
+    HostRecord,
+)
+from kvstore.cli.deploy.systemd import UNITS, InstallFailed
+from kvstore.cli.server.secret_file import read_secrets
+from kvstore.cli.server.settings import resolve
+from kvstore.cli.text_input import read_bounded
+from kvstore.storage.syscalls import sync_path
+from kvstore.system.private_files import create_private
+from kvstore.transport.tls import NodeTls
+
+INSTALLED = Path(ETC)
+SCRIPTS = Path(sysconfig.get_path("scripts"))
+NODE_TOML = INSTALLED / "node.toml"
+
+Files = dict[Path, bytes]  # by installed path
+
+
+def read_record(folder: Path) -> HostRecord:
+    try:
+        return msgspec.json.decode(read_bounded(folder / HOST_FILE, MIB), type=HostRecord)
+    except (ValueError, RecursionError) as error:
+        raise InstallFailed(f"{folder / HOST_FILE} is damaged, or from a later release: {error}") from None
+
+
+def installed_record() -> HostRecord | None:
+    if (INSTALLED / HOST_FILE).exists():
+        return read_record(INSTALLED)
+    if NODE_TOML.exists() or (UNITS / NODE_UNIT).exists():
+        raise InstallFailed(f"this machine has a node that was installed by hand: see {NODE_TOML} and {NODE_UNIT}")
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class HostFolder:
+    path: Path
+    record: HostRecord
+    live: Files  # a running node reloads these, or does not read them
+    fixed: Files  # it needs a restart for these
+    follower: Files
+
+    @classmethod
+    def read(cls, path: Path) -> HostFolder:
+        """Raises InstallFailed or OSError."""
+        if not (path / HOST_FILE).exists():
+            inside = "; name the folder of one host inside it" if (path / BUNDLE_FILE).exists() else ""
+            raise InstallFailed(f"{path} is not a host's folder from kvctl bundle{inside}")
+        record = read_record(path)
+
+        def load(*names: str) -> Files:
+            files = {}
+            for name in names:
+                data = read_bounded(path / name, MIB)
+                if name in (NODE_UNIT, FOLLOWER_UNIT):
+                    files[UNITS / name] = data.replace(PROGRAMS.encode(), os.fsencode(SCRIPTS))
+                else:
+                    files[INSTALLED / name] = data
+            return files
+
+        extra = sorted(f"{ARCHIVE}/{one.name}" for one in path.glob(f"{ARCHIVE}/*") if one.is_file())
+        try:
+            live, fixed = load(CLIENT_FILE, *node_settings.FILES.values()), load(HOST_FILE, "node.toml", NODE_UNIT)
+            follower = load(f"{ARCHIVE}/env", *extra, FOLLOWER_UNIT) if record.archive else {}
+            files = {setting: str(path / name) for setting, name in node_settings.FILES.items()}
+            resolve(flags={"data": str(DATA), **files}, variables={}, config_file=path / "node.toml")
+            NodeTls(path / "node.crt", path / "node.key", path / "ca.crt", host=record.host.address)
+        except (StartRefused, ValueError) as error:
+            raise InstallFailed(f"a node would refuse the files in {path}: {error}") from None
+        return cls(path, record, live, fixed, follower)
+
+    def check_rotation(self) -> None:
+        """Refuse files that would cut this host off from peers that still have the installed ones."""
+        old, new = read_secrets(INSTALLED / "secret"), read_secrets(self.path / "secret")
+        if new[0] not in old or old[0] not in new:
+            raise InstallFailed("the cluster secret skips a step of its rotation, so other hosts would refuse this one")
+        if self.live[INSTALLED / "ca.crt"] == (INSTALLED / "ca.crt").read_bytes():
+            return
+        for certificate, ca in ((self.path, INSTALLED), (INSTALLED, self.path)):
+            try:
+                NodeTls(certificate / "node.crt", certificate / "node.key", ca / "ca.crt", host="localhost")
+            except StartRefused as error:
+                raise InstallFailed(f"the CA skips a step of its replacement: {error}") from None
+
+    def needs_restart(self, started: float) -> bool:
+        """Whether a node that started at this Unix time runs with other settings."""
+        for path, data in self.fixed.items():
+            old = path.read_bytes() if path.exists() else b""
+            if path == NODE_TOML and _settings(old) != _settings(data):
+                return True
+            if path.name == NODE_UNIT and old != data:
+                return True
+        return any(path.stat().st_mtime > started for path in (NODE_TOML, UNITS / NODE_UNIT))
+
+
+def _settings(data: bytes) -> object:
+    """Without the initial members, which only a node with an empty directory needs."""
+    try:
+        return tomllib.loads(data.decode()) | {node_settings.MEMBERS: None}
+    except ValueError:
+        return data
+
+
+def write_files(files: Files, group: str, *, keep_times: bool = False) -> Files:
+    """Returns the previous content of the files that it replaced, which is empty for a new one."""
+    group_id, replaced = grp.getgrnam(group).gr_gid, {}
+    for path, data in files.items():
+        owner, mode = (0, 0o644) if path.parent == UNITS else (group_id, 0o640)
+        if path.parent != UNITS:
+            path.parent.mkdir(exist_ok=True)
+            path.parent.chmod(0o755)
+        before = path.stat() if path.exists() else None
+        if before is not None and (old := path.read_bytes()) == data:
+            os.chown(path, 0, owner)
+            path.chmod(mode)
+            continue
+        new = path.with_name(f".{path.name}.new")
+        with create_private(new) as file:
+            file.write(data)
+        os.chown(new, 0, owner)
+        new.chmod(mode)
+        if keep_times and before is not None:
+            os.utime(new, ns=(before.st_atime_ns, before.st_mtime_ns))
+        sync_path(new)
+        new.replace(path)
+        sync_path(path.parent)
+        replaced[path] = b"" if before is None else old
+    return replaced

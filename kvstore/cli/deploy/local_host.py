@@ -1,0 +1,148 @@
+"""Asks the nodes on this machine about themselves and their cluster.
+
+Invariant: every connection goes to a loopback address.
+Invariant: hosts that are installed at the same time stop one after another. A host asks `can_stop` only while it holds
+           a key in the cluster, which outlasts its stop. From then on, `can_stop` itself refuses the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from kvstore.cli.backups.archive_reports import location_of
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE, create_lock_keyspace
+from kvstore.cli.deploy.description import ETC, HostRecord
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.rest import Rest, describe, read_answer
+from kvstore.client.credentials import Credentials
+
+REQUEST_SECONDS = 10.0
+PAUSE_SECONDS = 0.3
+STOP_LOCK = f"/v1/kv/{LOCK_KEYSPACE}/stopping-host"
+STOP_LOCK_SECONDS = 50  # for one request and the unit's TimeoutStopSec
+
+
+class NotYet(Exception):
+    """What is being waited for has not happened. The message says why."""
+
+
+async def wait_for(check: Callable[[], Awaitable[None]], seconds: float) -> None:
+    """Repeat `check` until it raises no NotYet. After `seconds`, raises the last one."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + seconds
+    while True:
+        try:
+            return await check()
+        except NotYet:
+            if now() >= deadline:
+                raise
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+class LocalHost:
+    """Uses the installed CA and root token. Every method raises NotYet."""
+
+    def __init__(self, record: HostRecord) -> None:
+        self._name = record.host.name
+        self._loopback = "::1" if record.host.is_ipv6 else "127.0.0.1"
+        self._ports = list(record.host.nodes(record.processes).values())
+        self._urls = [f"https://{'[::1]' if record.host.is_ipv6 else self._loopback}:{port}" for port in self._ports]
+
+    def _credentials(self) -> Credentials:
+        return Credentials(self._urls, ca_file=ETC / "ca.crt", token_file=ETC / "root-token")
+
+    def _rest(self) -> Rest:
+        return Rest(tuple(self._urls[:1]), timeout=REQUEST_SECONDS, credentials=self._credentials())
+
+    async def _ask(self, path: str, *, node: int = 0, method: str = "GET", **options: Any) -> Any:
+        timeout = aiohttp.ClientTimeout(total=REQUEST_SECONDS)
+        try:
+            async with (
+                self._rest().session(timeout=timeout) as session,
+                session.request(method, self._urls[node] + path, **options) as response,
+            ):
+                return await read_answer(response, reading=True)
+        except CommandFailed as failed:
+            raise NotYet(failed.message) from failed
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            raise NotYet(f"no answer on port {self._ports[node]}: {describe(error)}") from None
+
+    async def is_member(self) -> bool:
+        """False only if the host says that it has no cluster yet."""
+        return (await self._ask("/healthz")).get("cluster", "") is not None
+
+    async def is_waiting(self) -> bool:
+        """Whether the host has no cluster because other hosts do not answer."""
+        return bool((await self._ask("/healthz")).get("waiting"))
+
+    async def check_certificate(self) -> None:
+        """That every node serves the installed certificate."""
+        installed = await asyncio.to_thread(Path(ETC / "node.crt").read_bytes)
+        leaf = x509.load_pem_x509_certificate(installed).public_bytes(Encoding.DER)
+        context = self._credentials().ssl_context()
+        for port in self._ports:
+            try:
+                async with asyncio.timeout(REQUEST_SECONDS):
+                    _, writer = await asyncio.open_connection(self._loopback, port, ssl=context)
+            except (TimeoutError, OSError) as error:
+                raise NotYet(f"no answer on port {port}: {describe(error)}") from None
+            served = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            writer.transport.abort()
+            if served != leaf:
+                raise NotYet(f"port {port} serves another certificate than the installed one")
+
+    async def check_ready(self) -> None:
+        """That every node serves requests, with the installed certificate and root token."""
+        await self.check_certificate()
+        for node in range(len(self._urls)):
+            await self._ask("/readyz", node=node)
+            await self._ask("/v1/whoami", node=node)
+
+    async def reserve_stop(self) -> None:
+        """Return only if this host may stop now."""
+        await self._check_can_stop()  # first, because nothing can be locked in a cluster that is down
+        try:
+            async with self._rest() as rest:
+                await create_lock_keyspace(rest)
+        except CommandFailed as error:
+            raise NotYet(str(error)) from None
+        await self.release_stop()  # of an earlier attempt
+        try:
+            path, headers = f"{STOP_LOCK}?ttl={STOP_LOCK_SECONDS}", {"If-None-Match": "*"}
+            await self._ask(path, method="PUT", data=self._name, headers=headers)
+        except NotYet as error:
+            if isinstance(error.__cause__, CommandFailed) and error.__cause__.code == "CONFLICT":
+                raise NotYet("another host is stopping") from None
+            raise
+        try:
+            await self._check_can_stop()
+        except NotYet:
+            await self.release_stop()
+            raise
+
+    async def release_stop(self) -> None:
+        with suppress(NotYet):  # the key expires
+            await self._ask(f"{STOP_LOCK}?expect={self._name}", method="DELETE")
+
+    async def _check_can_stop(self) -> None:
+        progress = await self._ask(f"/v1/hosts/{self._name}/drain")
+        if not progress["can_stop"]:
+            shards = ", ".join(map(str, progress["needed_by"]))
+            raise NotYet(f"shard {shards} would have no majority" if shards else "not every node has reported")
+
+    async def check_archive(self, url: str, *, age_max: float) -> None:
+        """That every keyspace has a cut in the archive which is at most `age_max` seconds old."""
+        row = next((one for one in await self._ask("/v1/archives") if one["location"] == location_of(url)), None)
+        if row is None or not row["keyspaces"]:
+            raise NotYet("it has not reported to the cluster")
+        for one in row["keyspaces"]:
+            if not one["has_cut"] or one["age_seconds"] > min(age_max, row["age_limit_seconds"]):
+                raise NotYet(f"keyspace {one['name']} has no recent cut")

@@ -1,0 +1,97 @@
+"""A bundle's settings.toml, which the operator edits, and the node.toml that each host gets from it."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import tomllib
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.cli.deploy.description import ETC, ETCD_PORT, LOGS, SETTINGS_FILE, Bundle, Host
+from kvstore.cli.server.settings import SETTINGS
+
+TEMPLATE = f"""\
+# Further settings for every node; `kvstore serve --help` lists them.
+# After a change, run `kvctl bundle` on this directory, and install each host's folder again.
+
+# memory = "2GiB"
+# log-format = "json"
+# audit-log = "{LOGS}/audit.log"
+
+# Settings for one host go last:
+# [host.n1]
+# memory = "4GiB"
+"""
+FILES = {  # by setting
+    "tls-ca": "ca.crt",
+    "tls-cert": "node.crt",
+    "tls-key": "node.key",
+    "cluster-secret-file": "secret",
+    "root-token-file": "root-token",
+    "initial-credentials": "credentials.json",
+}
+MEMBERS = "initial-cluster"
+_DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "listen", "advertise", "join", "labels", "insecure"}
+_DECIDED |= {"tls-mode", "auth-mode", "secret-mode"}  # a bundle's cluster is secure from its start
+_PARSERS = {setting.name: setting.parse for setting in SETTINGS}
+
+
+def parse_settings(text: str, bundle: Bundle) -> dict[str, dict[str, Any]]:
+    """The further settings of each host. Raises ValueError."""
+    try:
+        table = tomllib.loads(text)
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
+    own = table.pop("host", {})
+    if not isinstance(own, dict) or not all(isinstance(one, dict) for one in own.values()):
+        raise ValueError("a host's settings belong in a table [host.NAME]")
+    if unknown := own.keys() - {host.name for host in bundle.hosts}:
+        raise ValueError(f"the bundle has no host {min(unknown)!r}; delete its table, or quote a name that has a dot")
+    return {host.name: _checked(table) | _checked(own.get(host.name, {})) for host in bundle.hosts}
+
+
+def _checked(table: Mapping[str, Any]) -> dict[str, Any]:
+    values = {}
+    for key, value in table.items():
+        name = key.replace("_", "-")
+        if name in _DECIDED:
+            raise ValueError(f"{key} is set by kvctl bundle")
+        if name not in _PARSERS:
+            close = difflib.get_close_matches(name, _PARSERS, n=1)
+            raise ValueError(f"unknown setting {key!r}" + (f"; did you mean {close[0]!r}?" if close else ""))
+        if name in values:
+            raise ValueError(f"{name} is set twice, with dashes and with underscores")
+        try:
+            _PARSERS[name](value)
+            tomllib.loads(_line(name, value))
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"{key}: {error}") from None
+        values[name] = value
+    return values
+
+
+def node_toml(bundle: Bundle, host: Host, further: Mapping[str, Any]) -> str:
+    """Every host lists all hosts as initial members, whenever it was added.
+
+    Invariant: a node with an empty directory joins the cluster of any listed host, and forms a new one only if all of
+    them answer that they have none. So the same folder serves the first start, a replacement and a rebuild.
+    """
+    everywhere = "[::]" if host.is_ipv6 else "0.0.0.0"  # the host's name may resolve to loopback on the host itself
+    values: dict[str, Any] = {
+        "name": host.name,
+        "listen": f"{everywhere}:{host.port}",
+        "advertise": host.at(host.port),
+        "processes": bundle.processes,
+        "labels": ",".join(f"{name}={value}" for name, value in {"host": host.name, **host.labels}.items()),
+        MEMBERS: ",".join(f"{one.name}={one.at(one.port)}" for one in bundle.hosts),
+        **({"etcd-listen": f"{everywhere}:{ETCD_PORT}"} if bundle.etcd else {}),
+        **{setting: str(ETC / name) for setting, name in FILES.items()},
+        **further,
+    }
+    header = f"# Written by kvctl bundle. Put changes in the bundle's {SETTINGS_FILE}: this file gets replaced.\n"
+    return header + "".join(_line(name, value) for name, value in values.items())
+
+
+def _line(name: str, value: object) -> str:
+    return f"{name} = {json.dumps(value, ensure_ascii=False)}\n"  # JSON's scalars and arrays are also TOML's
