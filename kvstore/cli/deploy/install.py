@@ -150,9 +150,7 @@ class Installation:
             return await self._await_cluster(wait=wait)
         if not self._force:
             await _reserve_stop(running, f"{self._name} needs a restart, and was left running", self._seconds)
-        is_ready = await self._restart(running, wait=wait)
-        await self._local.release_stop()
-        return is_ready
+        return await self._restart(running, wait=wait)
 
     async def _reload(self, running: LocalHost) -> None:
         replaced = write_files(self._source.live, NODE.user)
@@ -201,6 +199,7 @@ class Installation:
             await self._while_running(self._local.check_ready)
         except NotYet as error:
             raise self._failure(f"{self._name} runs, but is not ready after {self._seconds:g} s: {error}") from None
+        await self._local.release_stop()
         _say(f"{self._name} is ready")
         return True
 
@@ -346,6 +345,8 @@ def _remove_follower() -> None:
     if FOLLOWER.remove():
         _say("removed the archive's follower")
     _delete(INSTALLED / ARCHIVE)
+    with suppress(OSError):  # unless it holds an archive
+        os.rmdir(DATA.with_name(FOLLOWER.user))
 
 
 def _has_files(folder: Path) -> bool:
