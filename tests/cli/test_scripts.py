@@ -211,6 +211,17 @@ def test_timeout_ends_a_watch_with_a_token(ctl: Kvctl) -> None:
     assert ctl("watch", "a", "--resume", error["token"], "--limit", "1", "--timeout", "60").stdout.endswith("\ta\t2\n")
 
 
+@pytest.mark.slow
+def test_an_outage_is_not_reported_as_a_quiet_watch() -> None:
+    command = [sys.executable, "-c", KVCTL, "watch", "a", "--timeout", "4"]
+    with ThreadedCluster(nodes=1) as cluster:
+        watch = subprocess.Popen([*command, "--endpoints", endpoints_of(cluster)], stderr=subprocess.PIPE, text=True)
+        first = watch.stderr.readline()
+    rest = watch.communicate(timeout=60)[1]
+    assert (first.partition(";")[0], watch.returncode) == ("watching", 1), rest
+    assert "continue with --resume" in rest
+
+
 def test_the_default_timeout_does_not_end_a_watch(ctl: Kvctl, monkeypatch: pytest.MonkeyPatch) -> None:
     ctl("put", "a", "1", "--ttl", "2s")
     monkeypatch.setattr("kvstore.cli.target.OPERATION_SECONDS", 1.0)

@@ -10,6 +10,8 @@ import asyncio
 import math
 import select
 import sys
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from kvstore.client import Event, Watch
 
 PIPE_CHECK_SECONDS = 0.25
+CONFIRM_SECONDS = 3.0
 
 
 @click.command(
@@ -58,7 +61,8 @@ async def watch(
     Watches KEY, a prefix, a range, or by default the whole keyspace. Each line has the event type, revision, key and
     value, separated by tabs. The watch continues through node failures until Ctrl-C.
 
-    With --timeout, it exits with 4 after that many seconds in total, unless --limit was reached.
+    With --timeout, it exits with 4 after that many seconds in total, unless --limit was reached. If the
+    cluster is unavailable then, it exits with 1.
     """
     check_range(prefix=prefix, start=start, end=end)
     if key is not None and (prefix, start, end) != (None, None, None):
@@ -70,12 +74,16 @@ async def watch(
             target.client() as client,
             client.watch(key, prefix=prefix, start=start, end=end, **options) as events,
         ):
-            await _follow(events, limit, target.timeout, as_json=target.json)
+            seconds = min(target.timeout or CONFIRM_SECONDS, CONFIRM_SECONDS)
+            reopen = partial(client.watch, key, prefix=prefix, start=start, end=end, timeout=seconds)
+            await _follow(events, reopen, limit, target.timeout, as_json=target.json)
     except KVError as error:
         raise failure.from_error(error, reading=True) from None
 
 
-async def _follow(events: Watch, limit: int | None, seconds: float | None, *, as_json: bool) -> None:
+async def _follow(
+    events: Watch, reopen: Callable[..., Watch], limit: int | None, seconds: float | None, *, as_json: bool
+) -> None:
     if not as_json:
         note("watching; press Ctrl-C to stop")
     now = asyncio.get_running_loop().time
@@ -83,6 +91,8 @@ async def _follow(events: Watch, limit: int | None, seconds: float | None, *, as
     try:
         while printed != limit:
             if (left := deadline - now()) <= 0:
+                async with reopen(resume=events.token):  # an outage must not pass for a quiet key
+                    pass
                 message = f"--timeout ended the watch after {seconds:g} s and {counted(printed, 'event')}"
                 raise _resumable(CommandFailed("WATCH_TIMEOUT", message, exit_code=failure.CONFLICT), events)
             event = await events.next(min(left, PIPE_CHECK_SECONDS))
