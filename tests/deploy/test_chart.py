@@ -162,14 +162,15 @@ def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):
     }
 
 
-def prepare(folder, zones, *, fails="never"):
+def prepare(folder, zones, *, fails="never", down=(), seconds=60):
     """Scales down to three nodes against a scripted kvctl. Returns the result and the changes that were requested."""
     members = [{"name": f"kvstore-{number}", "labels": {"zone": zone}} for number, zone in enumerate(zones)]
+    members = [one | {"state": "dead" if one["name"] in down else "alive"} for one in members]
     (folder / "kvctl").write_text(
         f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
     )
     (folder / "kvctl").chmod(0o700)
-    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", "60"]
+    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", str(seconds)]
     done = subprocess.run(command, cwd=folder, env={"PATH": f"{folder}:{os.defpath}"}, capture_output=True, text=True)
     return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
 
@@ -178,6 +179,17 @@ def test_scaling_down_keeps_three_zones(tmp_path):
     done, changes = prepare(tmp_path, "aabbc")
     assert (done.returncode, changes) == (1, [])
     assert "more than 1 of the first 3 nodes: {'a': 2, 'b': 1}" in done.stderr
+
+
+def test_scaling_down_needs_every_remaining_node(tmp_path):
+    done, changes = prepare(tmp_path, "abcab", down=("kvstore-0", "kvstore-4"))
+    assert (done.returncode, changes, done.stderr) == (1, [], "bring back kvstore-0 before scaling down\n")
+
+
+@pytest.mark.parametrize(("zones", "exit_code"), [("abc", 0), ("abca", 1)])
+def test_a_rollback_only_checks(tmp_path, zones, exit_code):
+    done, changes = prepare(tmp_path, zones, seconds=0)
+    assert (done.returncode, changes) == (exit_code, [])
 
 
 def test_no_node_is_removed_until_all_are_drained(tmp_path):

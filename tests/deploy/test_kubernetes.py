@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -212,7 +213,7 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     assert release.stateful_set()["spec"]["replicas"] == 3
     plane.install(namespace, {"replicas": 5})
     refuses("helm rollback kvstore 1 -n db")
-    refuses("helm rollback kvstore 3 -n db")  # its Job has run, but before the cluster grew again
+    refuses("helm rollback kvstore 3 -n db --no-hooks")  # its Job has run, but before the cluster grew again
     loosen = """kubectl -n db patch pdb kvstore -p '{"spec": {"maxUnavailable": 2}}'"""
     refuses(loosen, "checks that first")
     with release.job_of_upgrade("prepare", {"replicas": 5, "replicationFactor": 5, "maxUnavailable": 2}) as (_, pod):
@@ -227,6 +228,32 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     release.report(0, 1, 2, ready=True)
     release.do("kubectl -n db scale statefulset/kvstore --replicas=0")
     eventually(lambda: release.stopping() == [0, 1, 2])
+
+
+def test_a_rollback_does_not_complete_a_scale_down_that_failed(plane, namespace, release):
+    plane.install(namespace, {"replicas": 5})
+    with release.job_of_upgrade("prepare", {"replicas": 3}) as (helm, pod):
+        set_status(plane, pod, phase="Failed")
+    assert helm.returncode == 1
+    with ThreadPoolExecutor() as threads:
+        rollback = threads.submit(release.run, "helm rollback kvstore 2 -n db")
+        (pod,) = scheduled(plane, namespace, 1, "kvstore-check")
+        set_status(plane, pod, phase="Failed")
+    assert pod["spec"]["containers"][0]["command"][-1] == "0", "it only checks"
+    assert (rollback.result().returncode, release.stateful_set()["spec"]["replicas"]) == (1, 5)
+
+
+def test_pods_without_their_stateful_set_stay_protected(plane, namespace, release):
+    plane.install(namespace, {"replicas": 5})
+    release.report(1, 2, 3, 4, ready=True)
+    release.await_protection(1)
+    release.do("kubectl -n db delete statefulset kvstore --wait=false")  # this plane has no garbage collector
+    for number in range(5):
+        release.do(f"""kubectl -n db patch pod kvstore-{number} -p '{{"metadata": {{"ownerReferences": null}}}}'""")
+    eventually(lambda: release.budget()["status"]["expectedPods"] == 0)
+    release.await_protection(1)
+    upgrade = "helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values --set replicas=3"
+    assert "data-kvstore-3 belongs to a node beyond replicas=3" in release.run(upgrade).stderr
 
 
 @pytest.mark.parametrize("apply", ["--server-side=true", "--server-side=false"])

@@ -1,6 +1,7 @@
 """Prepares a running cluster for fewer pods or a larger disruption budget. It can be repeated after a failure.
 
 Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS. ZONE_PODS_MAX is 0 if zones are not required.
+With DRAIN_SECONDS 0 it changes nothing, and fails if there is a node to remove.
 
 Invariant: no node is removed until all that are leaving are empty.
 """
@@ -30,6 +31,14 @@ name = sys.argv[1]
 replicas, unavailable, zone_pods_max, drain_seconds = map(int, sys.argv[2:])
 members = kvctl("members")
 leaving = [member["name"] for member in members if ordinal(member) >= replicas]
+
+if leaving and not drain_seconds:
+    sys.exit(f"a rollback does not drain {' '.join(leaving)}: lower replicas with helm upgrade")
+
+# While the leaving pods stop, the disruption budget still counts them, and would let another pod stop as well.
+down = [member["name"] for member in members if 0 <= ordinal(member) < replicas and member["state"] != "alive"]
+if leaving and down:
+    sys.exit(f"bring back {' '.join(down)} before scaling down")
 
 if unavailable > 1:
     for shard in kvctl("shards"):

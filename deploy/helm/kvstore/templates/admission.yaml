@@ -45,8 +45,10 @@ spec:
   variables:
     - name: disabled
       expression: params.metadata.?annotations['kvstore/admission-policy'].orValue('') == 'false'
-    - name: scaledAway  # the other policy has checked that
-      expression: int(oldObject.metadata.name.substring({{ len $name | add1 }})) >= params.status.expectedPods
+    - name: scaledAway  # the other policy has checked that. The budget expects no pods either if they are orphans
+      expression: >-
+        oldObject.metadata.?ownerReferences.orValue([]).size() > 0
+        && int(oldObject.metadata.name.substring({{ len $name | add1 }})) >= params.status.expectedPods
   validations:
     - expression: params.status.disruptionsAllowed > 0 || variables.disabled || variables.scaledAway
       reason: Forbidden

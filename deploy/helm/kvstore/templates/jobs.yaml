@@ -7,12 +7,20 @@
 {{- if and $shrinks .Release.IsInstall }}
   {{- fail (printf "the existing StatefulSet %s has %d pods: install with replicas=%d, and scale down afterwards" $name $running $running) }}
 {{- end }}
+{{- /* After an uninstall, a scale to 0 or an orphaning delete, only the claims tell how many members there are. */}}
+{{- $claim := printf "data-%s-%d" $name $replicas }}
+{{- if and (not $running) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) }}
+  {{- fail (printf "the claim %s belongs to a node beyond replicas=%d: start the cluster with its former replicas and scale down afterwards, or delete the claim if its node was removed" $claim $replicas) }}
+{{- end }}
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
 {{- if or $shrinks $loosens }}
 {{- $zones := include "kvstore.podsPerZone" . }}
-{{- $command := list "python3" "-c" (.Files.Get "files/prepare.py") $name $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) }}
+{{- $command := list "python3" "-c" (.Files.Get "files/prepare.py") $name $replicas $unavailable $zones }}
 {{- /* pre-install is for a release that takes over an existing StatefulSet. */}}
-{{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" "pre-install,pre-upgrade" "retries" 0 "command" (toStrings $command)) }}
+{{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" "pre-install,pre-upgrade" "retries" 0 "command" (append $command (int .Values.drainTimeoutSeconds) | toStrings)) }}
+---
+{{- /* If that Job fails, this revision still carries the permission for its change, and a rollback can choose it. */}}
+{{ include "kvstore.job" (dict "root" . "suffix" "check" "hook" "pre-rollback" "retries" 0 "command" (append $command 0 | toStrings)) }}
 {{- end }}
 {{- with .Values.replicationFactor }}
 ---
