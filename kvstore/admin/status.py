@@ -9,6 +9,8 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Any
 
+import msgspec
+
 from kvstore import __version__
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.disk_report import DiskReport
@@ -66,6 +68,7 @@ class NodeStatus:
             "uptime_ms": environment.clock.boot_ms() - self._started_ms,
             "read_mode": environment.config.read_mode.value,
             "security": security_status(environment.config, environment.cluster_version),
+            "trust": msgspec.to_builtins(environment.trust()),
             "disk_full": environment.disk_full,
             "disk_slow": environment.health.record.is_stalled,
             "disk": self._disk.describe(),

@@ -34,6 +34,7 @@ from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
 from kvstore.base.tasks import Tasks
+from kvstore.base.trust import Trust, secret_names
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
@@ -349,6 +350,10 @@ class Node:
             self._spawn(self.tls.watch(), "tls-reload")
         add_tls_gauge(self.metrics, self.tls, self.clock)
 
+    def _trust(self) -> Trust:
+        of_tls = self.tls.contexts.trust if self.tls else Trust()
+        return Trust(secret_names(self._credentials.secrets), of_tls.issuers, of_tls.cas)
+
     def _start_cluster_tasks(
         self, coordinator: Coordinator, placement_service: PlacementService, membership: Membership
     ) -> None:
@@ -510,6 +515,7 @@ class Node:
             log_store=stores.log,
             state_store=stores.state,
             cluster_version=self._credentials.begin(stored.set_cluster_version),
+            trust=self._trust,
         )
         limit_stores(stores, environment.memory)
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)

@@ -27,6 +27,7 @@ from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BULK, SMALL
 from kvstore.base.shards import Route
+from kvstore.base.trust import Trust
 from kvstore.base.versions import ClusterVersion
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.slow_requests import SlowLog
@@ -148,6 +149,7 @@ class Environment:
     keyspace_settings: KeyspaceSettings = field(default_factory=KeyspaceSettings)  # replaced by admin/retention
     deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
     health: NodeHealth = field(default_factory=NodeHealth)  # from host/health
+    trust: Callable[[], Trust] = Trust  # the current one, since secrets and certificates are reloaded
     disk_full: bool = False  # writes are refused; likewise
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
     """A real node starts at the oldest version until the placement driver reports one. The default is this version."""

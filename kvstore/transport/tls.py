@@ -7,6 +7,7 @@ Invariant: files take effect only after the node has completed a mutual handshak
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import ssl
 import stat
@@ -22,6 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvstore.base.config import Phase
 from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.base.limits import MIB
+from kvstore.base.trust import Trust
 from kvstore.transport.certificates import hosts_of, is_ca, is_node, strict_faults
 from kvstore.wire.trust import VERIFY_FLAGS
 
@@ -39,6 +41,7 @@ class Contexts:
     client: ssl.SSLContext
     expiry: dict[str, float]  # Unix time, for "node" and "ca"
     server_h2: ssl.SSLContext  # also offers HTTP/2, for the etcd API
+    trust: Trust  # without secrets
 
 
 class NodeTls:
@@ -117,7 +120,7 @@ class NodeTls:
         expiry = {"node": leaf.not_valid_after_utc.timestamp(), "ca": ca_expiry}
         server_h2 = self._context(bundle, server=True)
         server_h2.set_alpn_protocols(["h2", "http/1.1"])
-        return Contexts(server, client, expiry, server_h2)
+        return Contexts(server, client, expiry, server_h2, trust_of(chain, bundle))
 
     def _warn_if_not_strict(
         self, server: ssl.SSLContext, bundle: list[x509.Certificate], path: list[x509.Certificate]
@@ -218,6 +221,15 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> Non
             end.do_handshake()
     for end in ends:
         end.do_handshake()  # raises if it is still incomplete
+
+
+def trust_of(chain: list[x509.Certificate], bundle: list[x509.Certificate]) -> Trust:
+    """A CA is named by its subject, which outlives a renewal. `kvctl certs ca` gives each its own."""
+
+    def names(certificates: list[x509.Certificate]) -> tuple[str, ...]:
+        return tuple(hashlib.sha256(one.subject.public_bytes()).hexdigest()[:16] for one in certificates)
+
+    return Trust(issuers=names(_issuers(chain[0], [*chain[1:], *bundle])), cas=names(bundle))
 
 
 def _issuers(certificate: x509.Certificate, candidates: list[x509.Certificate]) -> list[x509.Certificate]:

@@ -1,8 +1,8 @@
 """kvctl bundle, and the checks that kvstore install makes of a folder. tests/deploy/test_production.py installs one."""
 
+import itertools
 import json
 import random
-import shutil
 import socket
 import subprocess
 import tomllib
@@ -12,9 +12,8 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
-from kvstore.cli.deploy import host_folder
 from kvstore.cli.deploy.description import Bundle, Host
-from kvstore.cli.deploy.host_folder import HostFolder
+from kvstore.cli.deploy.host_folder import HostFolder, trust_in
 from kvstore.cli.deploy.node_settings import node_toml, parse_settings
 from kvstore.cli.deploy.systemd import InstallFailed
 from kvstore.cli.main import kvctl
@@ -267,15 +266,23 @@ def test_install_refuses_an_incomplete_folder():
         bundle("--renew")
 
 
-def test_install_refuses_a_ca_that_the_other_hosts_do_not_trust(monkeypatch):
+@pytest.mark.parametrize("rotated", ["cluster secret", "certificate"])
+def test_only_neighbouring_steps_of_a_rotation_work_together(rotated):
     bundle(THREE)
-    shutil.copytree("c/n1", "installed")
-    monkeypatch.setattr(host_folder, "INSTALLED", Path("installed"))
-    new, old = make_ca(), files()["secrets/ca.crt"]
-    Path("c/secrets/ca.crt").write_bytes(old + new.cert)
-    bundle()
-    HostFolder.read(Path("c/n1")).check_rotation()
-    Path("c/secrets/ca.key").write_bytes(new.key)
-    bundle("--renew")
-    with pytest.raises(InstallFailed, match="skips a step"):
-        HostFolder.read(Path("c/n1")).check_rotation()
+    old, ca, secret = files(), make_ca(), b"a-new-secret-of-this-test\n"
+    edits = {
+        "cluster secret": [
+            {"secret": text} for text in (old["secrets/secret"] + secret, secret + old["secrets/secret"], secret)
+        ],
+        "certificate": [{"ca.crt": old["secrets/ca.crt"] + ca.cert}, {"ca.key": ca.key}, {"ca.crt": ca.cert}],
+    }
+    steps = [trust_in(Path("c/n1"))]
+    for edit in edits[rotated]:
+        for name, data in edit.items():
+            Path("c/secrets", name).write_bytes(data)
+        bundle("--renew")
+        steps.append(trust_in(Path("c/n1")))
+    for one, other in itertools.combinations(range(4), 2):
+        refusal = steps[one].refusal_of(steps[other]) or steps[other].refusal_of(steps[one])
+        assert refusal == ("" if other == one + 1 else rotated)
+        assert steps[other].extends(steps[one]) == (other == 1), "only the first step needs no check"

@@ -114,7 +114,9 @@ def test_a_wrong_folder_changes_nothing(hosts):
     hosts.run(4, "test ! -e /etc/kvstore")
     assert "does not match --tls-key" in hosts.run(1, "cp n2/node.key n1; kvstore install n1", 1)
     hosts.copy("cluster/n1", 1)
-    assert "skips a step" in hosts.run(1, "echo a-secret-that-no-peer-has > n1/secret; kvstore install n1", 1)
+    assert "would refuse the new cluster secret" in hosts.run(
+        1, "echo a-secret-that-no-peer-has > n1/secret; kvstore install n1 --wait-max 1", 1
+    )
     assert install(hosts, 1) == "n1 is ready\n"
     assert pids(hosts, 1) == before
 
@@ -136,12 +138,16 @@ def test_secrets_and_the_ca_are_rotated_without_a_restart(hosts):
         ("tac $f > new; cp new $f", "cp new-ca/ca.key cluster/secrets; kvctl bundle cluster --renew"),
         ("sed -i 2d $f", "cp new-ca/ca.crt cluster/secrets"),
     ]
-    for secrets, ca in steps:
+    for step, (secrets, ca) in enumerate(steps):
         change(hosts, f"for f in cluster/secrets/secret cluster/secrets/root-token; do {secrets}; done; {ca}")
+        if step:  # n3 has yet to install the previous step
+            assert "n3" in install(hosts, 1, "--wait-max 1", exit_code=1)
+            hosts.run(3, "kvstore install n3")
         for machine in (1, 2, 3):
             hosts.copy(f"cluster/n{machine}", machine)
-        for process in [hosts.start(machine, f"kvstore install n{machine}") for machine in (1, 2, 3)]:
+        for process in [hosts.start(machine, f"kvstore install n{machine}") for machine in (1, 2)]:
             hosts.finish(process)
+    hosts.run(3, "kvstore install n3")
     assert pids(hosts, 1, 2, 3) == before
     assert "UNAUTHENTICATED" in hosts.run(WORKSTATION, "kvctl --token-file old-token get fruit", 1)
 
@@ -175,6 +181,16 @@ def test_a_release_in_another_directory_takes_over(hosts):
     output = hosts.run(1, f"export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels; cd source\n{block}")
     assert output.endswith("restarted n1\nn1 is ready\n")
     assert "/opt/kvstore-next/bin/kvstore serve" in hosts.run(1, "ps -u kvstore -o args -ww")
+
+
+def test_a_host_changes_its_address(hosts):
+    hosts.run(2, "ip address del 10.77.0.2/24 dev host0; ip address add 10.77.0.22/24 dev host0")
+    hosts.run(WORKSTATION, "kvctl bundle cluster --host n2=10.77.0.22")
+    assert install(hosts, 2).endswith("restarted n2\nn2 is ready\n")
+    hosts.run(2, "ip address add 10.77.0.2/24 dev host0")  # for the last test
+    hosts.wait(WORKSTATION, "kvctl members | grep 10.77.0.22:7001; kvctl node can-stop --host n1")
+    for machine in (1, 3):
+        assert "restarted" not in install(hosts, machine)
 
 
 def test_settings_that_a_node_refuses_are_taken_back(hosts):
@@ -219,6 +235,10 @@ def test_uninstalling_keeps_the_data_unless_it_purges(hosts):
     hosts.run(4, "kvstore uninstall; test ! -e /etc/systemd/system/kvstore.service")
     assert "n4 is ready" in hosts.run(4, "kvstore install n4")
     assert hosts.run(WORKSTATION, members) == before
+
+    hosts.run(4, "mkdir /var/lib/kvstore/more /other; touch /other/file; mount --bind /other /var/lib/kvstore/more")
+    assert "would erase the volume" in hosts.run(4, "kvstore uninstall --purge --force", 1)
+    hosts.run(4, "test -e /other/file; umount /var/lib/kvstore/more; systemctl is-active kvstore")
 
     hosts.run(WORKSTATION, "kvctl put fruit pear")
     hosts.run(3, "systemctl stop kvstore-archive")  # it takes a last cut

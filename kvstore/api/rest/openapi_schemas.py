@@ -152,6 +152,9 @@ def _status_schemas() -> Json:
     optional["store_time"] = _object({"ahead_ms": _COUNT, "behind_ms": _COUNT}) | {
         "description": "Its largest distances from the clocks, in the shards that the node leads. Absent before 0.5."
     }
+    optional["trust"] = _object(dict.fromkeys(("secrets", "issuers", "cas"), _array(_TEXT))) | {
+        "description": "Hashes of the loaded secrets, its certificate's CAs and the trusted CAs. Absent before 0.5."
+    }
     store_time = {
         "time": _TEXT,
         "right": {"type": "boolean", "description": "Whether every shard was measured, and follows the clocks."},

@@ -10,13 +10,15 @@ import grp
 import os
 import sysconfig
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
+from cryptography import x509
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.base.trust import Trust, secret_names
 from kvstore.cli.deploy import node_settings
 from kvstore.cli.deploy.description import (
     ARCHIVE,
@@ -31,12 +33,12 @@ from kvstore.cli.deploy.description import (
     HostRecord,
 )
 from kvstore.cli.deploy.systemd import UNITS, InstallFailed
-from kvstore.cli.server.secret_file import read_secrets
+from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import resolve
 from kvstore.cli.text_input import read_bounded
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.private_files import create_private
-from kvstore.transport.tls import NodeTls
+from kvstore.transport.tls import NodeTls, trust_of
 
 INSTALLED = Path(ETC)
 SCRIPTS = Path(sysconfig.get_path("scripts"))
@@ -50,6 +52,15 @@ def read_record(folder: Path) -> HostRecord:
         return msgspec.json.decode(read_bounded(folder / HOST_FILE, MIB), type=HostRecord)
     except (ValueError, RecursionError) as error:
         raise InstallFailed(f"{folder / HOST_FILE} is damaged, or from a later release: {error}") from None
+
+
+def trust_in(folder: Path) -> Trust:
+    """What a node with these files reports. Raises ValueError or OSError."""
+    chain, bundle = (
+        x509.load_pem_x509_certificates(read_bounded(folder / name, MIB)) for name in ("node.crt", "ca.crt")
+    )
+    of_tls = trust_of(chain, bundle)
+    return Trust(secret_names(with_bom_variants(read_secrets(folder / "secret"))), of_tls.issuers, of_tls.cas)
 
 
 def installed_record() -> HostRecord | None:
@@ -97,18 +108,11 @@ class HostFolder:
             raise InstallFailed(f"a node would refuse the files in {path}: {error}") from None
         return cls(path, record, live, fixed, follower)
 
-    def check_rotation(self) -> None:
-        """Refuse files that would cut this host off from peers that still have the installed ones."""
-        old, new = read_secrets(INSTALLED / "secret"), read_secrets(self.path / "secret")
-        if new[0] not in old or old[0] not in new:
-            raise InstallFailed("the cluster secret skips a step of its rotation, so other hosts would refuse this one")
-        if self.live[INSTALLED / "ca.crt"] == (INSTALLED / "ca.crt").read_bytes():
-            return
-        for certificate, ca in ((self.path, INSTALLED), (INSTALLED, self.path)):
-            try:
-                NodeTls(certificate / "node.crt", certificate / "node.key", ca / "ca.crt", host="localhost")
-            except StartRefused as error:
-                raise InstallFailed(f"the CA skips a step of its replacement: {error}") from None
+    def for_moved_host(self) -> HostFolder:
+        """A node refuses a certificate that lacks its address, so the two must change together."""
+        pair = {path: self.live[path] for path in (INSTALLED / "node.crt", INSTALLED / "node.key")}
+        live = {path: data for path, data in self.live.items() if path not in pair}
+        return replace(self, live=live, fixed=self.fixed | pair)
 
     def needs_restart(self, started: float) -> bool:
         """Whether a node that started at this Unix time runs with other settings."""

@@ -25,14 +25,16 @@ import click
 
 import kvstore
 from kvstore.cli.deploy.description import ARCHIVE, DATA, FOLLOWER_UNIT, HIDDEN, HOST_FILE, LOGS, NODE_UNIT, Host, ip_of
-from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, write_files
+from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, trust_in, write_files
 from kvstore.cli.deploy.local_host import LocalHost, NotYet, wait_for
 from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, require_systemd_and_root
 from kvstore.cli.render import visible
 from kvstore.cli.target import NumberRange
 
 FORMING_SECONDS = 3.0  # for a few attempts to reach the other hosts
+ROTATION_SECONDS = 10.0  # for a peer that is restarting
 LOCK_FILE = "/run/kvstore-install.lock"
+PURGED = (Path(DATA), Path(LOGS), INSTALLED)
 NODE, FOLLOWER = Service(NODE_UNIT), Service(FOLLOWER_UNIT)
 _FORCE_HINT = "--force goes on regardless"
 
@@ -75,7 +77,7 @@ def install(folder: Path, wait: bool, wait_max: float, force: bool, nat: bool, n
 
 
 @click.command(epilog="\b\nExample:\n  kvstore uninstall --purge")
-@click.option("--purge", is_flag=True, help="Also delete the node's data, logs and settings; never an archive.")
+@click.option("--purge", is_flag=True, help="Also delete the node's data, logs, settings and secrets.")
 @_wait_max
 @click.option("--force", is_flag=True, help="Stop even if shards lose their majority.")
 def uninstall(purge: bool, wait_max: float, force: bool) -> None:
@@ -90,6 +92,8 @@ def uninstall(purge: bool, wait_max: float, force: bool) -> None:
                 raise InstallFailed(f"kvstore install has not installed this machine, so {DATA} is left alone")
             _say("nothing is installed")
             return
+        if purge:
+            _refuse_inner_mounts()
         if NODE.state().pid and not force:
             await _reserve_stop(LocalHost(record), f"{record.host.name} was not stopped", wait_max)
         _remove_follower()
@@ -97,7 +101,7 @@ def uninstall(purge: bool, wait_max: float, force: bool) -> None:
         if not purge:
             _say(f"removed {record.host.name}; {DATA} and {INSTALLED} stay until --purge")
             return
-        for folder in (Path(DATA), Path(LOGS), INSTALLED):
+        for folder in PURGED:
             _delete(folder)
         _say(f"removed {record.host.name} and its data")
 
@@ -140,9 +144,11 @@ class Installation:
             NODE.restart()
             _say(f"started {self._name}")
             return await self._await_cluster(wait=wait)
-        if not self._force:
-            source.check_rotation()
+        if record.host.address != source.record.host.address:
+            source = self._source = source.for_moved_host()
         running = LocalHost(record)
+        if not self._force:
+            await self._check_rotation(running)
         await self._reload(running)
         if not source.needs_restart(state.started) and not _is_package_newer(state.started):
             write_files(source.fixed, NODE.user, keep_times=True)
@@ -151,6 +157,28 @@ class Installation:
         if not self._force:
             await _reserve_stop(running, f"{self._name} needs a restart, and was left running", self._seconds)
         return await self._restart(running, wait=wait)
+
+    async def _check_rotation(self, running: LocalHost) -> None:
+        """Open connections outlive a new secret or certificate, so a peer would refuse it only much later."""
+        trust = trust_in(self._source.path)
+        try:
+            if trust.extends(trust_in(INSTALLED)):
+                return
+        except (OSError, ValueError):  # damaged files must be replaceable
+            return
+
+        async def check() -> None:
+            if await running.is_member():
+                await running.check_peers(trust)
+
+        try:
+            await wait_for(check, min(self._seconds, ROTATION_SECONDS))
+        except NotYet as error:
+            raise InstallFailed(
+                f"nothing was changed, because {error}",
+                "take the bundle back to the previous step of the rotation, and install that on every host first",
+                f"if this host has missed the rotation, {_FORCE_HINT}",
+            ) from None
 
     async def _reload(self, running: LocalHost) -> None:
         replaced = write_files(self._source.live, NODE.user)
@@ -347,6 +375,14 @@ def _remove_follower() -> None:
     _delete(INSTALLED / ARCHIVE)
     with suppress(OSError):  # unless it holds an archive
         os.rmdir(DATA.with_name(FOLLOWER.user))
+
+
+def _refuse_inner_mounts() -> None:
+    """A volume inside one of the folders is not this command's to erase."""
+    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+        mount = Path(os.fsdecode(line.split()[4]))
+        if any(folder.resolve() in mount.parents for folder in PURGED):
+            raise InstallFailed(f"nothing was changed, because --purge would erase the volume on {mount}: unmount it")
 
 
 def _has_files(folder: Path) -> bool:

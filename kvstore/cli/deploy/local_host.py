@@ -10,16 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from kvstore.base.trust import Trust
 from kvstore.cli.backups.archive_reports import location_of
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE, create_lock_keyspace
-from kvstore.cli.deploy.description import ETC, HostRecord
+from kvstore.cli.deploy.description import HostRecord
+from kvstore.cli.deploy.host_folder import INSTALLED, trust_in
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest, describe, read_answer
 from kvstore.client.credentials import Credentials
@@ -53,11 +55,12 @@ class LocalHost:
     def __init__(self, record: HostRecord) -> None:
         self._name = record.host.name
         self._loopback = "::1" if record.host.is_ipv6 else "127.0.0.1"
-        self._ports = list(record.host.nodes(record.processes).values())
+        self._nodes = record.host.nodes(record.processes)
+        self._ports = list(self._nodes.values())
         self._urls = [f"https://{'[::1]' if record.host.is_ipv6 else self._loopback}:{port}" for port in self._ports]
 
     def _credentials(self) -> Credentials:
-        return Credentials(self._urls, ca_file=ETC / "ca.crt", token_file=ETC / "root-token")
+        return Credentials(self._urls, ca_file=INSTALLED / "ca.crt", token_file=INSTALLED / "root-token")
 
     def _rest(self) -> Rest:
         return Rest(tuple(self._urls[:1]), timeout=REQUEST_SECONDS, credentials=self._credentials())
@@ -85,7 +88,7 @@ class LocalHost:
 
     async def check_certificate(self) -> None:
         """That every node serves the installed certificate."""
-        installed = await asyncio.to_thread(Path(ETC / "node.crt").read_bytes)
+        installed = await asyncio.to_thread((INSTALLED / "node.crt").read_bytes)
         leaf = x509.load_pem_x509_certificate(installed).public_bytes(Encoding.DER)
         context = self._credentials().ssl_context()
         for port in self._ports:
@@ -100,11 +103,31 @@ class LocalHost:
                 raise NotYet(f"port {port} serves another certificate than the installed one")
 
     async def check_ready(self) -> None:
-        """That every node serves requests, with the installed certificate and root token."""
+        """That every node serves requests, with the installed certificates and secrets."""
         await self.check_certificate()
+        installed = await asyncio.to_thread(trust_in, INSTALLED)
         for node in range(len(self._urls)):
             await self._ask("/readyz", node=node)
-            await self._ask("/v1/whoami", node=node)
+            trust = await self._trust("/v1/status", node=node)
+            if trust != installed:
+                raise NotYet("it has not loaded the installed secret or CA")
+
+    async def check_peers(self, trust: Trust) -> None:
+        """That every other host would work with this one, if it had `trust`. The node asks them."""
+        for member in await self._ask("/v1/members"):
+            if (name := member["name"]) in self._nodes:
+                continue
+            try:
+                peer = await self._trust(f"/v1/status?member={name}")
+            except NotYet as error:
+                raise NotYet(f"{name} cannot be asked: {error}") from None
+            if what := peer.refusal_of(trust):
+                raise NotYet(f"{name} would refuse the new {what}")
+            if what := trust.refusal_of(peer):
+                raise NotYet(f"this host would refuse the {what} of {name}")
+
+    async def _trust(self, path: str, *, node: int = 0) -> Trust:
+        return msgspec.convert((await self._ask(path, node=node)).get("trust", {}), Trust)
 
     async def reserve_stop(self) -> None:
         """Return only if this host may stop now."""
