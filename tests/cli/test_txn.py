@@ -11,7 +11,7 @@ CLAIM = b"""{"compare": [{"key": "a", "absent": true}], "then": [{"op": "put", "
 
 def test_a_failed_compare_prints_the_else_branch_and_exits_with_4(ctl):
     assert ctl("txn", stdin=CLAIM).stdout.startswith("put a: ok, revision ")
-    assert ctl("txn", stdin=CLAIM, exit_code=4).stdout == "get a = " + ctl("get", "a").stdout
+    assert ctl("txn", stdin=CLAIM, exit_code=4).stdout == "get a = \\x1b\n"
     assert json.loads(ctl("txn", "-o", "json", stdin=CLAIM, exit_code=4).stdout)["failed"] == 0
     assert "empty" in ctl.error("txn", exit_code=1)
 

@@ -22,7 +22,7 @@ from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 PROGRAMS: dict[str, click.Group] = {"kvctl": kvctl, "kvstore": kvstore}
-THIRD_PARTY_OPTIONS = {"--profile", "--path-as-is", "--keys-only"}  # docker compose, curl, etcdctl
+THIRD_PARTY_OPTIONS = {"--profile", "--path-as-is", "--keys-only", "--delete-emptydir-data"}  # of other programs
 
 
 def spans(page: Path) -> Iterator[str]:
