@@ -243,6 +243,26 @@ def test_a_rollback_does_not_complete_a_scale_down_that_failed(plane, namespace,
     assert (rollback.result().returncode, release.stateful_set()["spec"]["replicas"]) == (1, 5)
 
 
+def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace, release):
+    plane.install(namespace, {})
+    plane.install(namespace, {"replicas": 5})
+    release.report(1, 2, 3, 4, ready=True)
+    release.await_protection(1)
+    release.do("kubectl -n db scale statefulset/kvstore --replicas=0")
+
+    def all_stop():
+        if 0 in release.pods():
+            release.delete(0)
+        return set(release.stopping()) >= {1, 2, 3, 4}
+
+    eventually(all_stop)
+    assert (
+        "too few pods for the stopped cluster" in release.run("helm rollback kvstore 1 -n db --force-conflicts").stderr
+    )
+    release.do("helm upgrade kvstore deploy/helm/kvstore -n db --set replicas=5 --force-conflicts")
+    assert release.stateful_set()["spec"]["replicas"] == 5
+
+
 def test_pods_without_their_stateful_set_stay_protected(plane, namespace, release):
     plane.install(namespace, {"replicas": 5})
     release.report(1, 2, 3, 4, ready=True)

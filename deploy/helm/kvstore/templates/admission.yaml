@@ -54,7 +54,7 @@ spec:
       reason: Forbidden
       message: >-
         another pod is down, so stopping this one could cost a shard its majority. A rollout continues once that pod is
-        ready. If it needs the new configuration, delete it.
+        ready. If it needs the new configuration, or you are scaling to 0, delete it.
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -94,6 +94,12 @@ spec:
     - expression: variables.replicas == 0 || variables.replicas >= oldObject.spec.?replicas.orValue(0)  # 0 stops the cluster
       reason: Forbidden
       message: the last nodes may hold a shard's majority. Lower replicas with helm upgrade, which drains them first.
+    # An upgrade compares replicas with the claims, and kubectl scale names them. A rollback does neither.
+    - expression: >-
+        variables.replicas == 0 || oldObject.spec.?replicas.orValue(0) > 0
+        || request.options.?fieldManager.orValue('') != 'helm'
+      reason: Forbidden
+      message: this revision may have too few pods for the stopped cluster. Start it with helm upgrade, and then roll back.
     - expression: object.spec.?maxUnavailable.orValue(1) in [dyn(1), oldObject.spec.?maxUnavailable.orValue(1)]
       reason: Forbidden
       message: a shard may have too few replicas. Raise maxUnavailable with helm upgrade, which checks that first.

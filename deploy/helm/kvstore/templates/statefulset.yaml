@@ -18,7 +18,8 @@ metadata:
   name: {{ quote $name }}
   labels: { {{- include "kvstore.label" . -}} }
   {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- if gt (dig "spec" "replicas" 0 $running | int) (int .Values.replicas) }}
+  {{- $pods := dig "spec" "replicas" 0 $running | int }}
+  {{- if and $running (or (not $pods) (gt $pods (int .Values.replicas))) }}
   annotations: { {{- include "kvstore.prepared" $running -}} }
   {{- end }}
 spec:
