@@ -111,7 +111,8 @@ def test_a_wrong_folder_changes_nothing(hosts):
         hosts.copy("cluster/n2", machine)
     assert "this machine is the host n1" in hosts.run(1, "kvstore install n2", 1)
     assert "not assigned to this machine" in hosts.run(4, "kvstore install n2", 1)
-    hosts.run(4, "test ! -e /etc/kvstore")
+    assert "is masked" in hosts.run(4, "systemctl mask kvstore; kvstore install n2", 1)
+    hosts.run(4, "systemctl unmask kvstore; test ! -e /etc/kvstore")
     assert "does not match --tls-key" in hosts.run(1, "cp n2/node.key n1; kvstore install n1", 1)
     hosts.copy("cluster/n1", 1)
     assert "would refuse the new cluster secret" in hosts.run(
@@ -155,6 +156,8 @@ def test_secrets_and_the_ca_are_rotated_without_a_restart(hosts):
 def test_a_setting_is_rolled_out(hosts):
     before = pids(hosts, 1, 2, 3)
     hosts.follow(*blocks(PAGE, "Change a setting"))
+    assert "kvstore-bucket-locks" in hosts.run(WORKSTATION, "kvctl keyspaces")
+    assert "other keyspace" not in hosts.run(WORKSTATION, "kvctl doctor || true")
     assert all(old != new for old, new in zip(before, pids(hosts, 1, 2, 3), strict=True))
     hosts.run(1, ". /etc/kvstore/client.env; kvctl --endpoints 127.0.0.1:7001 keyspaces create audited")
     hosts.wait(1, "grep audited /var/log/kvstore/audit.log")
@@ -200,6 +203,14 @@ def test_settings_that_a_node_refuses_are_taken_back(hosts):
     assert "runs with the previous ones again" in output
     hosts.run(1, "grep /var/log/kvstore/audit.log /etc/kvstore/node.toml; systemctl is-active kvstore")
     change(hosts, "sed -i /^audit-log/d cluster/settings.toml")
+
+
+def test_settings_that_the_follower_refuses_are_taken_back(hosts):
+    output = hosts.run(3, "echo ARCHIVE_OPTIONS=--retian 30d >> n3/archive/env; kvstore install n3", 1)
+    assert "--retian" in output
+    assert "previous settings" in output
+    hosts.run(3, "grep retian /etc/kvstore/archive/env", 1)
+    hosts.run(3, "systemctl is-active kvstore-archive")
 
 
 def test_no_host_stops_while_another_is_down(hosts):

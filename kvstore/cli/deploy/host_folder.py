@@ -64,6 +64,9 @@ def trust_in(folder: Path) -> Trust:
 
 
 def installed_record() -> HostRecord | None:
+    for unit in (NODE_UNIT, FOLLOWER_UNIT):
+        if (UNITS / unit).is_char_device():
+            raise InstallFailed(f"{unit} is masked: run systemctl unmask {unit}")
     if (INSTALLED / HOST_FILE).exists():
         return read_record(INSTALLED)
     if NODE_TOML.exists() or (UNITS / NODE_UNIT).exists():

@@ -1,7 +1,7 @@
 """`kvstore install` and `kvstore uninstall`: bring this machine's services in line with a host's folder.
 
 Invariant: a member of a cluster is stopped only after the cluster has said that it can stop, or with --force.
-Invariant: if a running node refuses its new settings, it gets the previous ones back.
+Invariant: if a running node or follower refuses its new settings, it gets the previous ones back.
 Invariant: the commands report only what they have seen, and can be repeated after an interruption at any point.
 """
 
@@ -24,10 +24,21 @@ from typing import Any
 import click
 
 import kvstore
-from kvstore.cli.deploy.description import ARCHIVE, DATA, FOLLOWER_UNIT, HIDDEN, HOST_FILE, LOGS, NODE_UNIT, Host, ip_of
+from kvstore.cli.deploy.description import (
+    ARCHIVE,
+    DATA,
+    FOLLOWER_UNIT,
+    HIDDEN,
+    HOST_FILE,
+    LOGS,
+    NODE_UNIT,
+    Archive,
+    Host,
+    ip_of,
+)
 from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, trust_in, write_files
 from kvstore.cli.deploy.local_host import LocalHost, NotYet, wait_for
-from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, require_systemd_and_root
+from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, State, require_systemd_and_root
 from kvstore.cli.render import visible
 from kvstore.cli.target import NumberRange
 
@@ -262,13 +273,25 @@ class Installation:
         _check_program(FOLLOWER.user)
         if archive.is_directory:
             _prepare_directory(Path(archive.url), FOLLOWER.user)
-        write_files(files, FOLLOWER.user)
+        previous = write_files(files, FOLLOWER.user)
         for path in (INSTALLED / ARCHIVE).iterdir():
             if path not in files and path.is_file():
+                previous[path] = path.read_bytes()
                 path.unlink()
-        state, began = FOLLOWER.state(), time.time()
-        is_stale = _is_package_newer(state.started) or any(path.stat().st_mtime > state.started for path in files)
-        if is_restarted := is_stale or not state.pid:
+        state = FOLLOWER.state()
+        try:
+            await self._start_follower(archive, state, verify=verify)
+        except Exited as exited:
+            if not (state.pid and previous):
+                raise
+            exited.show()
+            write_files(previous, FOLLOWER.user)
+            FOLLOWER.restart()
+            raise InstallFailed("the follower was started again with its previous settings") from None
+
+    async def _start_follower(self, archive: Archive, before: State, *, verify: bool) -> None:
+        began, changes = time.time(), (path.stat().st_mtime for path in self._source.follower)
+        if is_restarted := not before.pid or _is_package_newer(before.started) or max(changes) > before.started:
             FOLLOWER.restart()
         FOLLOWER.enable()
         if not verify:
@@ -278,7 +301,7 @@ class Installation:
 
         async def check() -> None:
             if FOLLOWER.state().pid != state.pid or not state.pid:
-                raise InstallFailed("the archive's follower exited, so nothing is backed up:", *FOLLOWER.log(began))
+                raise Exited("the archive's follower exited, so nothing is backed up:", *FOLLOWER.log(began))
             # A younger cut can only be this follower's.
             age_max = time.time() - state.started if is_restarted else math.inf
             await self._local.check_archive(archive.url, age_max=age_max)

@@ -16,6 +16,7 @@ from typing import Any
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.versions import SINCE, Feature, order
+from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import Reached, reach
@@ -256,7 +257,8 @@ def _note_unread(evidence: Evidence) -> None:
     if backlog and not backlog.all_queues:
         why = f"only the first {QUEUES_MAX} workflow names and versions in keyspace {evidence.keyspace} were read"
         skipped.append(Skipped(("runs_unserved", "runs_late"), why, "kvctl workflows list --status pending"))
-    if others := sum(row["name"] != evidence.keyspace and row.get("kind") != "etcd" for row in evidence.keyspaces):
+    read = (evidence.keyspace, LOCK_KEYSPACE)  # kvctl's locks have no runs
+    if others := sum(row["name"] not in read and row.get("kind") != "etcd" for row in evidence.keyspaces):
         why = f"runs are read only in keyspace {evidence.keyspace}, and not in {counted(others, 'other keyspace')}"
         skipped.append(Skipped(OF_RUNS, why, "kvctl --keyspace NAME doctor", accepted=True))
 
