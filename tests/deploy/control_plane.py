@@ -64,7 +64,8 @@ class ControlPlane(contextlib.ExitStack):
         )
         eventually(self._is_ready, seconds=180)
         shared = "--kubeconfig=config --secure-port=0 --leader-elect=false --kube-api-qps=200 --kube-api-burst=200"
-        self._serve(f"kube-scheduler {shared}")
+        # The scheduler can miss that a pod's claim was bound just after it tried the pod. It would then wait 5 min.
+        self._serve(f"kube-scheduler {shared} --pod-max-in-unschedulable-pods-duration=1s")
         self._serve(
             f"kube-controller-manager {shared} --controllers={CONTROLLERS} --root-ca-file=ca.crt "
             "--flex-volume-plugin-dir=plugins --pvclaimbinder-sync-period=1s"
