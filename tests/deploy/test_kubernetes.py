@@ -263,6 +263,18 @@ def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace
     assert release.stateful_set()["spec"]["replicas"] == 5
 
 
+def test_a_change_that_cannot_be_applied_touches_no_pod(plane, namespace, release):
+    plane.install(namespace, {"replicas": 4})
+    for values, reason in {
+        "name=other": "the name cannot be changed from kvstore to other",
+        "replicas=3,storage.size=30Gi": "scale down with storage.size=20Gi",
+        "replicas=3,storage.className=fast": "storage cannot be changed",
+    }.items():
+        done = release.run(f"helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values --set {values}")
+        assert reason in done.stderr
+    assert (release.stopping(), plane.pods(namespace, "kvstore-prepare")) == ([], [])
+
+
 def test_pods_without_their_stateful_set_stay_protected(plane, namespace, release):
     plane.install(namespace, {"replicas": 5})
     release.report(1, 2, 3, 4, ready=True)

@@ -4,6 +4,16 @@
   {{- fail (printf "%q cannot name a Service and its pods: set name to at most 40 lowercase letters, digits and hyphens, starting with a letter" $name) }}
 {{- end }}
 
+{{- /* Helm would delete the running pods, and start an empty cluster under the new name. */}}
+{{- if and .Release.IsUpgrade (not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) }}
+  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+    {{- $isOurs := and (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name) (eq (first .spec.template.spec.containers).name "kvstore") }}
+    {{- if $isOurs }}
+      {{- fail (printf "the name cannot be changed from %s to %s: install another release, and restore a backup into it" .metadata.name $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- $factor := int (.Values.replicationFactor | default 3) }}
 {{- if gt $factor (int .Values.replicas) }}
   {{- fail (printf "replicationFactor=%d needs at least %d replicas" $factor $factor) }}

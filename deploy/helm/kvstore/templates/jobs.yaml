@@ -7,6 +7,15 @@
 {{- if and $shrinks .Release.IsInstall }}
   {{- fail (printf "the existing StatefulSet %s has %d pods: install with replicas=%d, and scale down afterwards" $name $running $running) }}
 {{- end }}
+{{- if $shrinks }}
+  {{- /* Kubernetes would refuse the change only after the Job has removed nodes. */}}
+  {{- $volume := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec.volumeClaimTemplates | first }}
+  {{- $size := $volume.spec.resources.requests.storage }}
+  {{- $class := $volume.spec.storageClassName | default "" }}
+  {{- if or (ne $size (toString .Values.storage.size)) (ne $class .Values.storage.className) }}
+    {{- fail (printf "storage cannot be changed: scale down with storage.size=%s and storage.className=%q" $size $class) }}
+  {{- end }}
+{{- end }}
 {{- /* After an uninstall, a scale to 0 or an orphaning delete, only the claims tell how many members there are. */}}
 {{- $claim := printf "data-%s-%d" $name $replicas }}
 {{- if and (not $running) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) }}
