@@ -77,6 +77,7 @@ spec:
           nodeTaintsPolicy: Honor  # an empty Node that takes no pods must not hold back the others
           labelSelector:
             matchLabels: {"app.kubernetes.io/name":"kvstore"}
+      serviceAccountName: "default"
       containers:
         - name: kvstore
           image: "kvstore:local"

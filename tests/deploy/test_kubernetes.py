@@ -275,6 +275,16 @@ def test_a_change_that_cannot_be_applied_touches_no_pod(plane, namespace, releas
     assert (release.stopping(), plane.pods(namespace, "kvstore-prepare")) == ([], [])
 
 
+def test_a_service_account_that_is_no_longer_wanted_is_dropped(plane, namespace, release):
+    archive = {"enabled": True, "s3": {"url": "s3://b/p", "serviceAccountName": "backup"}}
+    plane.install(namespace, {"archive": archive})
+    archive["s3"] = {"url": "s3://b/p", "credentialsSecret": "keys"}
+    plane.install(namespace, {"archive": archive, "zones": {"source": "none"}})
+    follower = plane.call("GET", f"/apis/apps/v1/namespaces/{namespace}/deployments/kvstore-archive")
+    for one in (follower, release.stateful_set()):
+        assert one["spec"]["template"]["spec"]["serviceAccountName"] == "default"
+
+
 def test_pods_without_their_stateful_set_stay_protected(plane, namespace, release):
     plane.install(namespace, {"replicas": 5})
     release.report(1, 2, 3, 4, ready=True)

@@ -35,9 +35,8 @@ spec:
       labels: {app.kubernetes.io/name: {{ $name }}}
     spec:
       {{- include "kvstore.pod" . | nindent 6 }}
-      {{- if and $s3.url $s3.serviceAccountName }}
-      serviceAccountName: {{ quote $s3.serviceAccountName }}
-      {{- end }}
+      {{- /* Always named: if the field is left out, Kubernetes keeps the previous account. */}}
+      serviceAccountName: {{ and $s3.url $s3.serviceAccountName | default "default" | quote }}
       terminationGracePeriodSeconds: 35  # the last cut takes up to 20 s
       containers:
         - name: archive  # it has no probes: the cluster monitors it (KvstoreArchiveBehind)

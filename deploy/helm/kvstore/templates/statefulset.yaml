@@ -41,8 +41,9 @@ spec:
       {{- include "kvstore.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- include "kvstore.spread" . | nindent 6 }}
+      {{- /* Always named: if the field is left out, Kubernetes keeps the previous account. */}}
+      serviceAccountName: {{ eq $zones.source "node" | ternary $name "default" | quote }}
       {{- if eq $zones.source "node" }}
-      serviceAccountName: {{ quote $name }}
       initContainers:
         - name: zone
           {{- include "kvstore.container" . | nindent 10 }}
