@@ -52,7 +52,9 @@ def _prepare_streams() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
         if sys.stdout is sys.__stdout__ and isinstance(sys.stdout.buffer, io.FileIO):
             whole = _WholeWrites(io.FileIO(sys.stdout.fileno(), "w", closefd=False))
-            sys.stdout = io.TextIOWrapper(whole, sys.stdout.encoding, sys.stdout.errors, write_through=True)
+            text = io.TextIOWrapper(whole, sys.stdout.encoding, sys.stdout.errors, write_through=True)
+            for name in ("stdout", "__stdout__"):  # `queue_stream` leaves a replaced stream blocking
+                setattr(sys, name, text)
 
 
 def _discard_unwritable_output() -> None:
