@@ -57,7 +57,7 @@ class SplitBody(msgspec.Struct, forbid_unknown_fields=True):
 class MergeBody(msgspec.Struct, forbid_unknown_fields=True):
     """If set, `absorb` must be the right neighbour's id, so a retried request merges only once."""
 
-    absorb: int | None = None
+    absorb: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 class NodeBody(msgspec.Struct, forbid_unknown_fields=True):

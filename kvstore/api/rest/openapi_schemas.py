@@ -456,7 +456,7 @@ def _cluster_schemas(limits: Limits) -> Json:
             | {name: {"type": ["string", "null"]} for name in ("hash", "error")}
             | {name: {"type": "boolean"} for name in ("voter", "corrupt", "forked", "rebuild")}
         ),
-        "MergeBody": _object({}, {"absorb": {"type": ["integer", "null"]}}),
+        "MergeBody": _object({}, {"absorb": {"type": ["integer", "null"], "minimum": 0}}),
         "Merge": _object({"shard": _COUNT, "absorbed": _COUNT}),
         "Split": _object({"shard": _COUNT, "child": {"type": ["integer", "null"]}, "at": _TEXT, "at_base64": _TEXT}),
         "Join": _object(
