@@ -27,6 +27,7 @@ from kvstore.state.stamp import JUMP_MS
 
 CLOCKS_MAX = 64
 LAG_MS_MAX = SESSION_WINDOW_MS // 2  # of the clients' time behind a shard's, so that half of the retry window is left
+CATCHING_UP_MS = 3_000  # less than a write's time may be ahead of its shard's
 
 
 class _PeerClock(NamedTuple):
@@ -108,6 +109,16 @@ class ClusterTime:
         """The `issued_at` for a first write to any shard, given the stamps of the local replicas. It errs on the early
         side, where shards tolerate minutes. `furthest`: the highest stamp that one of them cannot stay below."""
         return max(min([last.stamp_at(self.wall_ms()), *next_stamps]), furthest - LAG_MS_MAX)
+
+    def for_timers(self, last: Correction, stamp: int) -> int:
+        """The clock that clients follow, given the result of `for_clients`.
+
+        A replica that applies an entry late, as after a failover, trails for as long again. A client that connects
+        meanwhile would keep that lag, so a short one is left out.
+        """
+        wall_ms = self.wall_ms()
+        goal = last.stamp_at(wall_ms)
+        return (goal if 0 < goal - stamp <= CATCHING_UP_MS else stamp) - last.lead_at(wall_ms)
 
     def for_writes(self, wall_ms: int, issued_at: int) -> int:
         """The time by which a leader whose clock shows `wall_ms` stamps writes issued up to `issued_at`. A client

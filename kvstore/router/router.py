@@ -432,7 +432,7 @@ class ShardRouter:
             stamps = [one.stamp_now() for one in current]
             stamp = time.for_clients(last, stamps, max([one.stamps.earliest(now_ms) for one in current], default=0))
             furthest = max(stamps, default=0) or last.stamp_at(self.environment.clock.wall_ms())
-            self._stamps_ms = (stamp, furthest, stamp - last.lead_at(time.wall_ms()))
+            self._stamps_ms = (stamp, furthest, time.for_timers(last, stamp))
             self._stamped_at_ms = now_ms
         return self._stamps_ms
 

@@ -1,6 +1,7 @@
 """What simulated nodes report about the store's time after all their clocks were wrong."""
 
 import asyncio
+import random
 
 import pytest
 
@@ -65,3 +66,23 @@ async def test_one_wrong_clock_is_no_offset(nodes):
     for _ in range(10):
         await asyncio.sleep(1)
         assert reported(nodes) == about(0, 0)
+
+
+@pytest.mark.parametrize("writes", [20, 32, 35, 38])
+@simulated_nodes()
+async def test_a_client_that_connects_during_a_failover_has_the_right_time(nodes, writes):
+    """The survivors apply the old leader's last entry an election timeout after it was stamped."""
+    for _ in range(writes):
+        await nodes.put("n1")
+        await asyncio.sleep(0.1)
+    paused = nodes.leader()
+    nodes.cluster.pause(paused)
+    survivor = nodes[nodes.but(paused)[0]]
+
+    async def error_ms(seconds):
+        await asyncio.sleep(seconds)
+        async with nodes.cluster.client(random.Random(seconds), timeout=10) as kv:
+            await kv.get("k")
+            return abs(kv.time() * 1_000 - survivor.clock.wall_ms())
+
+    assert max(await asyncio.gather(*(error_ms(tenth / 10) for tenth in range(30)))) < 50
