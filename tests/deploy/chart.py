@@ -1,8 +1,11 @@
 """Renders the Helm chart without a cluster."""
 
+import contextlib
+import http.server
 import json
 import shutil
 import subprocess
+import threading
 from pathlib import Path
 
 import pytest
@@ -30,3 +33,16 @@ def render(values, *, chart=CHART):
     assert done.returncode == 0, done.stderr
     objects = filter(None, yaml.load_all(done.stdout, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in objects}
+
+
+@contextlib.contextmanager
+def serving(handler, tls=None):
+    """A stand-in for a server that a pod talks to."""
+    with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()

@@ -15,6 +15,7 @@ from pathlib import Path
 from kvstore.system.child_process import tie_to_parent
 from tests.deploy.chart import ROOT
 from tests.deploy.control_plane import fetch
+from tests.deploy.release import set_status
 
 
 def address_of(pod_name):
@@ -86,6 +87,16 @@ class LocalPods(contextlib.ExitStack):
         """Runs the pod's container to its end, or another command in it."""
         (container,) = pod["spec"]["initContainers" if init else "containers"]
         return subprocess.run(**self._process(pod, container, command), capture_output=True, timeout=180)
+
+    def run_job_without_cluster(self, pod):
+        """Runs the prepare Job with a kvctl that lists no node to drain, and reports its success."""
+        self.mount(pod | {"spec": pod["spec"] | {"volumes": pod["spec"]["volumes"][1:]}})
+        (self._folder / "kvctl").write_text("#!/bin/sh\necho []\n")
+        (self._folder / "kvctl").chmod(0o700)
+        path = f"PATH={self._folder}:{Path(sys.executable).parent}"
+        done = self.run(pod, "env", path, *pod["spec"]["containers"][0]["command"])
+        assert done.returncode == 0, done.stderr
+        set_status(self._plane, pod, phase="Succeeded")
 
     def start(self, pod):
         self.mount(pod)

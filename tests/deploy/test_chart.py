@@ -1,7 +1,9 @@
 """What the Helm chart renders and refuses. test_kubernetes.py installs it."""
 
+import http.server
 import json
 import os
+import ssl
 import subprocess
 import sys
 
@@ -12,7 +14,8 @@ from kvstore import __version__
 from kvstore.base.limits import GIB, MIB
 from kvstore.cli.server.host_memory import parse_size
 from kvstore.cli.server.settings import SETTINGS
-from tests.deploy.chart import CHART, MANIFEST, ROOT, ZONE, needs, render, template
+from kvstore.testing.secure import secure_flags
+from tests.deploy.chart import CHART, MANIFEST, ROOT, ZONE, needs, render, serving, template
 
 pytestmark = needs("helm")
 
@@ -162,7 +165,20 @@ def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):
     }
 
 
-def prepare(folder, zones, *, fails="never", down=(), seconds=60):
+class ApiServer(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(self.server.status)
+        self.end_headers()
+        self.wfile.write(b'{"metadata": {"generation": 7}}')
+
+    def do_PATCH(self):
+        patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        with self.server.calls.open("a") as calls:
+            print("-", "permit", patch["metadata"]["annotations"]["kvstore/prepared"], file=calls)
+        self.do_GET()
+
+
+def prepare(folder, zones, *, fails="never", down=(), status=200):
     """Scales down to three nodes against a scripted kvctl. Returns the result and the changes that were requested."""
     members = [{"name": f"kvstore-{number}", "labels": {"zone": zone}} for number, zone in enumerate(zones)]
     members = [one | {"state": "dead" if one["name"] in down else "alive"} for one in members]
@@ -170,8 +186,18 @@ def prepare(folder, zones, *, fails="never", down=(), seconds=60):
         f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
     )
     (folder / "kvctl").chmod(0o700)
-    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", str(seconds)]
-    done = subprocess.run(command, cwd=folder, env={"PATH": f"{folder}:{os.defpath}"}, capture_output=True, text=True)
+    (folder / "calls").touch()
+    (folder / "token").touch()
+    secure_flags(folder / "tls")
+    (folder / "ca.crt").symlink_to("tls/ca.crt")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
+    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", "60", folder]
+    with serving(ApiServer, tls) as api:
+        api.status, api.calls = status, folder / "calls"
+        variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
+        variables |= {"PATH": f"{folder}:{os.defpath}", "NAMESPACE": "db"}
+        done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
     return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
 
 
@@ -186,10 +212,14 @@ def test_scaling_down_needs_every_remaining_node(tmp_path):
     assert (done.returncode, changes, done.stderr) == (1, [], "bring back kvstore-0 before scaling down\n")
 
 
-@pytest.mark.parametrize(("zones", "exit_code"), [("abc", 0), ("abca", 1)])
-def test_a_rollback_only_checks(tmp_path, zones, exit_code):
-    done, changes = prepare(tmp_path, zones, seconds=0)
-    assert (done.returncode, changes) == (exit_code, [])
+def test_scaling_down_is_permitted_last(tmp_path):
+    done, changes = prepare(tmp_path, "abca")
+    assert (done.returncode, changes[2:]) == (0, ["remove kvstore-3 --yes", "permit 7:3", "permit 7:1"])
+
+
+def test_nothing_is_drained_without_the_api_server(tmp_path):
+    done, changes = prepare(tmp_path, "abca", status=403)
+    assert (done.returncode, changes, "HTTP 403" in done.stderr) == (1, [], True)
 
 
 def test_no_node_is_removed_until_all_are_drained(tmp_path):

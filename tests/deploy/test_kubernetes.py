@@ -11,9 +11,7 @@ import secrets
 import ssl
 import subprocess
 import sys
-import threading
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -22,7 +20,7 @@ import yaml
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 from kvstore.transport.certificates import make_ca, make_node
-from tests.deploy.chart import MANIFEST, ROOT, ZONE, needs
+from tests.deploy.chart import MANIFEST, ROOT, ZONE, needs, serving
 from tests.deploy.control_plane import PROGRAMS, ControlPlane, fetch
 from tests.deploy.local_pods import LocalPods, address_of
 from tests.deploy.release import REFUSAL, Release, set_status
@@ -194,12 +192,7 @@ def test_a_bad_upgrade_is_recoverable(plane, namespace, release):
     assert [pod["status"]["phase"] for pod in scheduled(plane, namespace, 3)] == ["Pending"] * 3
 
 
-def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane, namespace, release):
-    def prepared(values):
-        with release.job_of_upgrade("prepare", values) as (helm, pod):
-            set_status(plane, pod, phase="Succeeded")
-        assert helm.returncode == 0
-
+def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane, namespace, release, local):
     def refuses(command, reason="drains them first"):
         assert reason in release.run(command).stderr
         assert (release.stateful_set()["spec"]["replicas"], release.budget()["spec"]["maxUnavailable"]) == (5, 1)
@@ -209,24 +202,33 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     shrink = "kubectl -n db scale statefulset/kvstore --replicas=4"
     eventually(lambda: release.run(f"{shrink} --dry-run=server").returncode)
     refuses(shrink)
-    prepared({"replicas": 3})
+    refuses("helm upgrade kvstore deploy/helm/kvstore -n db --set replicas=3 --no-hooks")
+    with release.job_of_upgrade("prepare", {"replicas": 3}) as (helm, pod):
+        local.run_job_without_cluster(pod)
+    assert helm.returncode == 0
+    assert plane.request("GET", f"/api/v1/namespaces/{namespace}/serviceaccounts/kvstore-prepare")[0] == 404
     assert release.stateful_set()["spec"]["replicas"] == 3
     plane.install(namespace, {"replicas": 5})
     refuses("helm rollback kvstore 1 -n db")
-    refuses("helm rollback kvstore 3 -n db --no-hooks")  # its Job has run, but before the cluster grew again
+    refuses("helm rollback kvstore 4 -n db")  # its Job has run, but before the cluster grew again
     loosen = """kubectl -n db patch pdb kvstore -p '{"spec": {"maxUnavailable": 2}}'"""
     refuses(loosen, "checks that first")
     with release.job_of_upgrade("prepare", {"replicas": 5, "replicationFactor": 5, "maxUnavailable": 2}) as (_, pod):
-        set_status(plane, pod, phase="Succeeded")
+        local.run_job_without_cluster(pod)
         set_status(plane, *scheduled(plane, namespace, 1, "kvstore-configure"), phase="Succeeded")
     assert release.budget()["spec"]["maxUnavailable"] == 2
 
-    release.do("\n".join(manual("annotate")))
+    *permit, patch = manual("kvstore/prepared")
+    release.do("\n".join(permit))
+    assert "drains them first" in release.run(patch.replace("3", "4")).stderr
+    release.do(patch)
     assert release.stateful_set()["spec"]["replicas"] == 3
     for number in release.stopping():
         release.delete(number, "gracePeriodSeconds=0")
     release.report(0, 1, 2, ready=True)
-    release.do("kubectl -n db scale statefulset/kvstore --replicas=0")
+    eventually(lambda: release.budget()["status"]["disruptionsAllowed"] == 2)
+    eventually(lambda: not release.run(manual("kvstore/stopped")[0] + " --dry-run=server").stderr)
+    release.do(manual("kvstore/stopped")[0])
     eventually(lambda: release.stopping() == [0, 1, 2])
 
 
@@ -235,12 +237,9 @@ def test_a_rollback_does_not_complete_a_scale_down_that_failed(plane, namespace,
     with release.job_of_upgrade("prepare", {"replicas": 3}) as (helm, pod):
         set_status(plane, pod, phase="Failed")
     assert helm.returncode == 1
-    with ThreadPoolExecutor() as threads:
-        rollback = threads.submit(release.run, "helm rollback kvstore 2 -n db")
-        (pod,) = scheduled(plane, namespace, 1, "kvstore-check")
-        set_status(plane, pod, phase="Failed")
-    assert pod["spec"]["containers"][0]["command"][-1] == "0", "it only checks"
-    assert (rollback.result().returncode, release.stateful_set()["spec"]["replicas"]) == (1, 5)
+    assert "drains them first" in release.run("helm rollback kvstore 2 -n db").stderr
+    assert release.stateful_set()["spec"]["replicas"] == 5
+    plane.install(namespace, {"replicas": 5})  # Helm is not left in the middle of an operation
 
 
 def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace, release):
@@ -248,14 +247,10 @@ def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace
     plane.install(namespace, {"replicas": 5})
     release.report(1, 2, 3, 4, ready=True)
     release.await_protection(1)
-    release.do("kubectl -n db scale statefulset/kvstore --replicas=0")
-
-    def all_stop():
-        if 0 in release.pods():
-            release.delete(0)
-        return set(release.stopping()) >= {1, 2, 3, 4}
-
-    eventually(all_stop)
+    scale, annotate = manual("kvstore/stopped")
+    assert annotate.replace(" db ", f" {namespace} ") in release.run(scale).stderr
+    release.do(annotate)
+    eventually(lambda: set(release.stopping()) >= {1, 2, 3, 4})
     assert (
         "too few pods for the stopped cluster" in release.run("helm rollback kvstore 1 -n db --force-conflicts").stderr
     )
@@ -392,19 +387,6 @@ class Bucket(http.server.BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(keys).encode() if self.path == "/v1/credentials" else b"<ListBucketResult/>")
 
 
-@contextlib.contextmanager
-def serving(tls=None):
-    with http.server.HTTPServer(("127.0.0.1", 0), Bucket) as server:
-        server.authorizations = []
-        if tls:
-            server.socket = tls.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-
-
 def test_the_follower_uses_pod_identity_and_a_private_ca(plane, namespace, local, tmp_path):
     """Its pod lists the archive with the follower's options, which needs no cluster."""
     release, ca = Installation(plane, namespace, local), make_ca()
@@ -414,7 +396,8 @@ def test_the_follower_uses_pod_identity_and_a_private_ca(plane, namespace, local
     (tmp_path / "pair").write_bytes(pair.cert + pair.key)
     (tmp_path / "token").write_text("pod-token")
     tls.load_cert_chain(tmp_path / "pair")
-    with serving() as agent, serving(tls) as bucket:
+    with serving(Bucket) as agent, serving(Bucket, tls) as bucket:
+        agent.authorizations, bucket.authorizations = [], []
         s3 = {"url": "s3://backups/db", "endpoint": f"https://127.0.0.1:{bucket.server_port}", "caSecret": "bucket"}
         s3 |= {"region": "us-east-1", "serviceAccountName": "backup", "instanceRole": True}
         plane.install(namespace, release.values | {"archive": {"enabled": True, "s3": s3}})

@@ -1,17 +1,22 @@
 """Prepares a running cluster for fewer pods or a larger disruption budget. It can be repeated after a failure.
 
-Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS. ZONE_PODS_MAX is 0 if zones are not required.
-With DRAIN_SECONDS 0 it changes nothing, and fails if there is a node to remove.
+Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS CREDENTIALS_DIRECTORY.
+ZONE_PODS_MAX is 0 if zones are not required.
 
 Invariant: no node is removed until all that are leaving are empty.
+Invariant: the annotation that the admission policy asks for is written last, so only a success permits the change.
 """
 
+import http.client
 import json
+import os
 import re
+import ssl
 import subprocess
 import sys
 import time
 from collections import Counter
+from pathlib import Path
 
 
 def kvctl(*words, advice=""):
@@ -21,19 +26,40 @@ def kvctl(*words, advice=""):
     return json.loads(done.stdout)
 
 
+def kubernetes(group, kind, patch=None):
+    """Reads the release's object of that kind, or changes it."""
+    path = f"/apis/{group}/v1/namespaces/{os.environ['NAMESPACE']}/{kind}/{name}"
+    try:
+        context = ssl.create_default_context(cafile=f"{credentials}/ca.crt")
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters' CAs lack extensions that Python 3.13 demands
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        server = http.client.HTTPSConnection(host, port, context=context, timeout=30)
+        token = Path(credentials, "token").read_text().strip()
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
+        server.request("PATCH" if patch else "GET", path, patch and json.dumps(patch), headers)
+        response = server.getresponse()
+        body = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        sys.exit(f"cannot reach the API server: {error}. Repeat the upgrade once this Job can.")
+    if response.status == 404 and not patch:
+        return None
+    if response.status != 200:
+        sys.exit(f"{path}: HTTP {response.status}: {body[:500].decode(errors='replace')}. Repeat the upgrade.")
+    return json.loads(body)
+
+
 def ordinal(member):
     """-1 for a node that is not one of the pods."""
     found = re.fullmatch(rf"{name}-(\d+)", member["name"])
     return int(found[1]) if found else -1
 
 
-name = sys.argv[1]
-replicas, unavailable, zone_pods_max, drain_seconds = map(int, sys.argv[2:])
+name, *numbers, credentials = sys.argv[1:]
+replicas, unavailable, zone_pods_max, drain_seconds = map(int, numbers)
+wanted = {("apps", "statefulsets"): replicas, ("policy", "poddisruptionbudgets"): unavailable}
+running = {resource: kubernetes(*resource) for resource in wanted}  # first, so that a refusal changes nothing
 members = kvctl("members")
 leaving = [member["name"] for member in members if ordinal(member) >= replicas]
-
-if leaving and not drain_seconds:
-    sys.exit(f"a rollback does not drain {' '.join(leaving)}: lower replicas with helm upgrade")
 
 # While the leaving pods stop, the disruption budget still counts them, and would let another pod stop as well.
 down = [member["name"] for member in members if 0 <= ordinal(member) < replicas and member["state"] != "alive"]
@@ -68,3 +94,8 @@ for node in leaving:
 for node in leaving:
     kvctl("node", "remove", node, "--yes", advice="Repeat the upgrade.")
     print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)
+
+for resource, value in wanted.items():
+    if found := running[resource]:
+        permission = {"kvstore/prepared": f"{found['metadata']['generation']}:{value}"}
+        kubernetes(*resource, {"metadata": {"annotations": permission}})

@@ -26,10 +26,13 @@ app.kubernetes.io/name: {{ include "kvstore.name" . | quote }}
 - {name: DOMAIN, value: "{{ include "kvstore.name" . }}.$(NAMESPACE).svc"}
 {{- end }}
 
-{{/* Takes a running object whose change the prepare Job checks first. A rollback repeats an old generation, which
-admission.yaml refuses. */}}
-{{- define "kvstore.prepared" -}}
-kvstore/prepared-generation: {{ int64 .metadata.generation | quote }}
+{{/* A volume with the credentials of the pod's service account. */}}
+{{- define "kvstore.kubernetesVolume" -}}
+name: kubernetes
+projected:
+  sources:
+    - serviceAccountToken: {path: token, expirationSeconds: 600}
+    - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
 {{- end }}
 
 {{- define "kvstore.pod" -}}
@@ -79,7 +82,8 @@ projected:
         items: [{key: {{ if $token }}token{{ else }}root-token{{ end }}, path: token}]
 {{- end }}
 
-{{/* Takes a dict of root, suffix, hook, retries and command. A finished Job stays until the next, so that its log can be read. */}}
+{{/* Takes a dict of root, suffix, hook, retries, command and optionally account.
+A finished Job stays until the next, so that its log can be read. */}}
 {{- define "kvstore.job" -}}
 apiVersion: batch/v1
 kind: Job
@@ -98,6 +102,7 @@ spec:
     spec:
       {{- include "kvstore.pod" .root | nindent 6 }}
       restartPolicy: Never
+      serviceAccountName: {{ .account | default "default" | quote }}
       containers:
         - name: {{ .suffix }}
           {{- include "kvstore.container" .root | nindent 10 }}
@@ -108,8 +113,14 @@ spec:
             limits: {memory: 256Mi}
           volumeMounts:
             - {name: client, mountPath: /etc/kvctl, readOnly: true}
+            {{- if .account }}
+            - {name: kubernetes, mountPath: /run/kubernetes, readOnly: true}
+            {{- end }}
       volumes:
         - {{ include "kvstore.clientVolume" (list .root "") | nindent 10 | trim }}
+        {{- if .account }}
+        - {{ include "kvstore.kubernetesVolume" . | nindent 10 | trim }}
+        {{- end }}
 {{- end }}
 
 {{- /* The request, but at least the smallest budget. Under a limit, nothing: the node reads that from its cgroup. */}}

@@ -3,6 +3,7 @@
 {{- $namespace := .Release.Namespace }}
 {{- $stops := printf "kvstore.%s.%s.stops" $namespace $name }}
 {{- $resizes := printf "kvstore.%s.%s.resizes" $namespace $name }}
+{{- $shutdowns := printf "kvstore.%s.%s.shutdowns" $namespace $name }}
 
 {{- /* Helm creates policies after it has changed the StatefulSet, which is too late for a rollout's first pod, the last one. */}}
 {{- if not (lookup "admissionregistration.k8s.io/v1" "ValidatingAdmissionPolicyBinding" "" $stops) }}
@@ -54,7 +55,7 @@ spec:
       reason: Forbidden
       message: >-
         another pod is down, so stopping this one could cost a shard its majority. A rollout continues once that pod is
-        ready. If it needs the new configuration, or you are scaling to 0, delete it.
+        ready. If it needs the new configuration, delete it.
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -67,7 +68,8 @@ spec:
   validationActions: [Deny]
   paramRef: {name: {{ quote $name }}, namespace: {{ quote $namespace }}, parameterNotFoundAction: Allow}
 ---
-# Invariant: the two changes that need the prepare Job are made only by an upgrade that has just run it.
+# Invariant: the two changes that need the prepare Job are made only after it has succeeded. It records that on the
+# running object: a permission in the manifest would also reach a rollback to a revision whose Job had failed.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -83,24 +85,27 @@ spec:
         resources: [statefulsets, statefulsets/scale, poddisruptionbudgets]
         resourceNames: [{{ quote $name }}]
         operations: [UPDATE]
-  matchConditions:
-    - name: is-not-prepared
-      expression: >-
-        object.metadata.?annotations['kvstore/prepared-generation'].orValue('')
-        != string(oldObject.metadata.?generation.orValue(0))
   variables:
+    - {name: generation, expression: "string(oldObject.metadata.?generation.orValue(0))"}
+    - {name: prepared, expression: "oldObject.metadata.?annotations['kvstore/prepared'].orValue('')"}
     - {name: replicas, expression: "object.spec.?replicas.orValue(0)"}
+    - {name: unavailable, expression: "string(object.spec.?maxUnavailable.orValue(1))"}
   validations:
-    - expression: variables.replicas == 0 || variables.replicas >= oldObject.spec.?replicas.orValue(0)  # 0 stops the cluster
+    - expression: >-  # 0 stops the cluster
+        variables.replicas == 0 || variables.replicas >= oldObject.spec.?replicas.orValue(0)
+        || variables.prepared == variables.generation + ':' + string(variables.replicas)
       reason: Forbidden
       message: the last nodes may hold a shard's majority. Lower replicas with helm upgrade, which drains them first.
     # An upgrade compares replicas with the claims, and kubectl scale names them. A rollback does neither.
     - expression: >-
         variables.replicas == 0 || oldObject.spec.?replicas.orValue(0) > 0
         || request.options.?fieldManager.orValue('') != 'helm'
+        || object.metadata.?annotations['kvstore/starts-generation'].orValue('') == variables.generation
       reason: Forbidden
       message: this revision may have too few pods for the stopped cluster. Start it with helm upgrade, and then roll back.
-    - expression: object.spec.?maxUnavailable.orValue(1) in [dyn(1), oldObject.spec.?maxUnavailable.orValue(1)]
+    - expression: >-
+        variables.unavailable in ['1', string(oldObject.spec.?maxUnavailable.orValue(1))]
+        || variables.prepared == variables.generation + ':' + variables.unavailable
       reason: Forbidden
       message: a shard may have too few replicas. Raise maxUnavailable with helm upgrade, which checks that first.
 ---
@@ -112,4 +117,39 @@ metadata:
 spec:
   policyName: {{ $resizes }}
   validationActions: [Deny]
+---
+# Kubernetes recounts a budget only when it or a pod changes, so the first policy does not notice a scale to 0 by itself.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $shutdowns }}
+  labels: { {{- include "kvstore.label" . -}} }
+spec:
+  paramKind: {apiVersion: policy/v1, kind: PodDisruptionBudget}
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote $namespace }}}
+    resourceRules:
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [{{ quote $name }}]
+        operations: [UPDATE]
+  validations:
+    - expression: >-
+        object.spec.?replicas.orValue(0) > 0 || oldObject.spec.?replicas.orValue(0) == 0
+        || params.status.disruptionsAllowed > 0
+      message: >-
+        a pod is down, so the others keep running until you also run:
+        kubectl -n {{ $namespace }} annotate --overwrite pods -l app.kubernetes.io/name={{ $name }} kvstore/stopped="$(date)"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $shutdowns }}
+  labels: { {{- include "kvstore.label" . -}} }
+spec:
+  policyName: {{ $shutdowns }}
+  validationActions: [Warn]
+  paramRef: {name: {{ quote $name }}, namespace: {{ quote $namespace }}, parameterNotFoundAction: Allow}
 {{- end }}

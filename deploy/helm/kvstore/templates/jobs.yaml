@@ -2,14 +2,15 @@
 {{- $replicas := int .Values.replicas }}
 {{- $unavailable := int .Values.maxUnavailable }}
 {{- /* Only these two changes wait for the cluster, so that any other upgrade can repair one that is down. */}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $running := dig "spec" "replicas" 0 $statefulSet | int }}
 {{- $shrinks := gt $running $replicas }}
 {{- if and $shrinks .Release.IsInstall }}
   {{- fail (printf "the existing StatefulSet %s has %d pods: install with replicas=%d, and scale down afterwards" $name $running $running) }}
 {{- end }}
 {{- if $shrinks }}
   {{- /* Kubernetes would refuse the change only after the Job has removed nodes. */}}
-  {{- $volume := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec.volumeClaimTemplates | first }}
+  {{- $volume := first $statefulSet.spec.volumeClaimTemplates }}
   {{- $size := $volume.spec.resources.requests.storage }}
   {{- $class := $volume.spec.storageClassName | default "" }}
   {{- if or (ne $size (toString .Values.storage.size)) (ne $class .Values.storage.className) }}
@@ -24,12 +25,33 @@
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
 {{- if or $shrinks $loosens }}
 {{- $zones := include "kvstore.podsPerZone" . }}
-{{- $command := list "python3" "-c" (.Files.Get "files/prepare.py") $name $replicas $unavailable $zones }}
+{{- $script := .Files.Get "files/prepare.py" }}
+{{- $command := list "python3" "-c" $script $name $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) "/run/kubernetes" }}
 {{- /* pre-install is for a release that takes over an existing StatefulSet. */}}
-{{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" "pre-install,pre-upgrade" "retries" 0 "command" (append $command (int .Values.drainTimeoutSeconds) | toStrings)) }}
+{{- $hook := "pre-install,pre-upgrade" }}
+{{- $account := printf "%s-prepare" $name }}
+{{- $annotations := dict "helm.sh/hook" $hook "helm.sh/hook-weight" "-1" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $metadata := dict "name" $account "labels" (include "kvstore.label" . | fromYaml) "annotations" $annotations | toJson }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ $metadata }}
+automountServiceAccountToken: false
 ---
-{{- /* If that Job fails, this revision still carries the permission for its change, and a rollback can choose it. */}}
-{{ include "kvstore.job" (dict "root" . "suffix" "check" "hook" "pre-rollback" "retries" 0 "command" (append $command 0 | toStrings)) }}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $metadata }}
+rules:
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ quote $name }}], verbs: [get, patch]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], resourceNames: [{{ quote $name }}], verbs: [get, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ quote $account }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ quote $account }}, namespace: {{ quote .Release.Namespace }}}
+---
+{{ include "kvstore.job" (dict "root" . "suffix" "prepare" "hook" $hook "retries" 0 "command" (toStrings $command) "account" $account) }}
 {{- end }}
 {{- with .Values.replicationFactor }}
 ---

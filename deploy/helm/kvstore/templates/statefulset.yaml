@@ -18,9 +18,9 @@ metadata:
   name: {{ quote $name }}
   labels: { {{- include "kvstore.label" . -}} }
   {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- $pods := dig "spec" "replicas" 0 $running | int }}
-  {{- if and $running (or (not $pods) (gt $pods (int .Values.replicas))) }}
-  annotations: { {{- include "kvstore.prepared" $running -}} }
+  {{- if and $running (not $running.spec.replicas) }}
+  {{- /* jobs.yaml has compared replicas with the claims. A rollback repeats an old generation, which admission.yaml refuses. */}}
+  annotations: {kvstore/starts-generation: {{ int64 $running.metadata.generation | quote }}}
   {{- end }}
 spec:
   serviceName: {{ quote $name }}
@@ -154,11 +154,7 @@ spec:
         {{- if eq $zones.source "node" }}
         - name: zone
           emptyDir: {}
-        - name: kubernetes
-          projected:
-            sources:
-              - serviceAccountToken: {path: token, expirationSeconds: 600}
-              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        - {{ include "kvstore.kubernetesVolume" . | nindent 10 | trim }}
         {{- else if eq $zones.source "pod" }}
         - name: zone
           downwardAPI:
