@@ -47,6 +47,8 @@ kind: StatefulSet
 metadata:
   name: "kvstore"
   labels: {app.kubernetes.io/name: "kvstore"}
+  annotations:
+    kvstore/replicas: "3"  # so that Helm notices when something else has scaled it
 spec:
   serviceName: "kvstore"
   replicas: 3

@@ -169,12 +169,12 @@ class ApiServer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(self.server.status)
         self.end_headers()
-        self.wfile.write(b'{"metadata": {"generation": 7}}')
+        self.wfile.write(b'{"metadata": {"generation": 7}, "spec": {"replicas": 4}}')
 
     def do_PATCH(self):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         with self.server.calls.open("a") as calls:
-            print("-", "permit", patch["metadata"]["annotations"]["kvstore/prepared"], file=calls)
+            print("-", self.path.rpartition("/")[2], *patch["metadata"]["annotations"].values(), file=calls)
         self.do_GET()
 
 
@@ -214,7 +214,8 @@ def test_scaling_down_needs_every_remaining_node(tmp_path):
 
 def test_scaling_down_is_permitted_last(tmp_path):
     done, changes = prepare(tmp_path, "abca")
-    assert (done.returncode, changes[2:]) == (0, ["remove kvstore-3 --yes", "permit 7:3", "permit 7:1"])
+    assert done.returncode == 0
+    assert changes[2:] == ["remove kvstore-3 --yes", "data-kvstore-3 true", "kvstore 7:3", "kvstore 7:1"]
 
 
 def test_nothing_is_drained_without_the_api_server(tmp_path):

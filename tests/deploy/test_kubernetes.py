@@ -208,6 +208,12 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     assert helm.returncode == 0
     assert plane.request("GET", f"/api/v1/namespaces/{namespace}/serviceaccounts/kvstore-prepare")[0] == 404
     assert release.stateful_set()["spec"]["replicas"] == 3
+    for number in (3, 4):
+        grow = release.run("helm upgrade kvstore deploy/helm/kvstore -n db --set replicas=5")
+        assert f"data-kvstore-{number} belongs to a node that was removed" in grow.stderr
+        release.delete(number, "gracePeriodSeconds=0")
+        release.do(f"""kubectl -n db patch pvc data-kvstore-{number} -p '{{"metadata": {{"finalizers": null}}}}'""")
+        release.do(f"kubectl -n db delete pvc data-kvstore-{number}")
     plane.install(namespace, {"replicas": 5})
     refuses("helm rollback kvstore 1 -n db")
     refuses("helm rollback kvstore 4 -n db")  # its Job has run, but before the cluster grew again
@@ -267,6 +273,8 @@ def test_a_change_that_cannot_be_applied_touches_no_pod(plane, namespace, releas
     }.items():
         done = release.run(f"helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values --set {values}")
         assert reason in done.stderr
+    release.do("kubectl -n db scale statefulset/kvstore --replicas=5")
+    assert "scaled to 5 without Helm" in release.run(manual("rollout restart")[0]).stderr
     assert (release.stopping(), plane.pods(namespace, "kvstore-prepare")) == ([], [])
 
 

@@ -26,9 +26,9 @@ def kvctl(*words, advice=""):
     return json.loads(done.stdout)
 
 
-def kubernetes(group, kind, patch=None):
-    """Reads the release's object of that kind, or changes it."""
-    path = f"/apis/{group}/v1/namespaces/{os.environ['NAMESPACE']}/{kind}/{name}"
+def kubernetes(resource, patch=None):
+    """Reads an object, or changes it. None if it does not exist."""
+    path = resource.format(os.environ["NAMESPACE"])
     try:
         context = ssl.create_default_context(cafile=f"{credentials}/ca.crt")
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters' CAs lack extensions that Python 3.13 demands
@@ -41,11 +41,15 @@ def kubernetes(group, kind, patch=None):
         body = response.read()
     except (OSError, http.client.HTTPException) as error:
         sys.exit(f"cannot reach the API server: {error}. Repeat the upgrade once this Job can.")
-    if response.status == 404 and not patch:
+    if response.status == 404:
         return None
     if response.status != 200:
         sys.exit(f"{path}: HTTP {response.status}: {body[:500].decode(errors='replace')}. Repeat the upgrade.")
     return json.loads(body)
+
+
+def annotate(resource, key, value):
+    kubernetes(resource, {"metadata": {"annotations": {key: value}}})
 
 
 def ordinal(member):
@@ -56,8 +60,9 @@ def ordinal(member):
 
 name, *numbers, credentials = sys.argv[1:]
 replicas, unavailable, zone_pods_max, drain_seconds = map(int, numbers)
-wanted = {("apps", "statefulsets"): replicas, ("policy", "poddisruptionbudgets"): unavailable}
-running = {resource: kubernetes(*resource) for resource in wanted}  # first, so that a refusal changes nothing
+stateful_set = "/apis/apps/v1/namespaces/{}/statefulsets/" + name
+wanted = {stateful_set: replicas, "/apis/policy/v1/namespaces/{}/poddisruptionbudgets/" + name: unavailable}
+running = {resource: kubernetes(resource) for resource in wanted}  # first, so that a refusal changes nothing
 members = kvctl("members")
 leaving = [member["name"] for member in members if ordinal(member) >= replicas]
 
@@ -95,7 +100,8 @@ for node in leaving:
     kvctl("node", "remove", node, "--yes", advice="Repeat the upgrade.")
     print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)
 
+for number in range(replicas, running[stateful_set]["spec"]["replicas"] if running[stateful_set] else 0):
+    annotate("/api/v1/namespaces/{}/persistentvolumeclaims/" + f"data-{name}-{number}", "kvstore/removed", "true")
 for resource, value in wanted.items():
     if found := running[resource]:
-        permission = {"kvstore/prepared": f"{found['metadata']['generation']}:{value}"}
-        kubernetes(*resource, {"metadata": {"annotations": permission}})
+        annotate(resource, "kvstore/prepared", f"{found['metadata']['generation']}:{value}")

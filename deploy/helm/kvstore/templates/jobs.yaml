@@ -9,18 +9,29 @@
   {{- fail (printf "the existing StatefulSet %s has %d pods: install with replicas=%d, and scale down afterwards" $name $running $running) }}
 {{- end }}
 {{- if $shrinks }}
+  {{- if eq (dig "metadata" "annotations" "kvstore/replicas" "" $statefulSet) (toString $replicas) }}
+    {{- fail (printf "the StatefulSet was scaled to %d without Helm, and this upgrade would remove nodes: set replicas=%d" $running $running) }}
+  {{- end }}
   {{- /* Kubernetes would refuse the change only after the Job has removed nodes. */}}
   {{- $volume := first $statefulSet.spec.volumeClaimTemplates }}
   {{- $size := $volume.spec.resources.requests.storage }}
   {{- $class := $volume.spec.storageClassName | default "" }}
   {{- if or (ne $size (toString .Values.storage.size)) (ne $class .Values.storage.className) }}
-    {{- fail (printf "storage cannot be changed: scale down with storage.size=%s and storage.className=%q" $size $class) }}
+    {{- fail (printf "storage cannot be changed, and this upgrade also lowers replicas from %d to %d. To keep the earlier values, add --reset-then-reuse-values; or scale down with storage.size=%s and storage.className=%q" $running $replicas $size $class) }}
   {{- end }}
 {{- end }}
-{{- /* After an uninstall, a scale to 0 or an orphaning delete, only the claims tell how many members there are. */}}
-{{- $claim := printf "data-%s-%d" $name $replicas }}
-{{- if and (not $running) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) }}
-  {{- fail (printf "the claim %s belongs to a node beyond replicas=%d: start the cluster with its former replicas and scale down afterwards, or delete the claim if its node was removed" $claim $replicas) }}
+{{- range $number := untilStep 3 (add1 $replicas | int) 1 }}
+  {{- $claim := printf "data-%s-%d" $name $number }}
+  {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
+    {{- $isRemoved := dig "metadata" "annotations" "kvstore/removed" "" . }}
+    {{- if and $isRemoved (lt $number $replicas) }}
+      {{- fail (printf "the claim %s belongs to a node that was removed, and cannot rejoin: delete the claim and any pod that uses it, or set replicas=%d" $claim $number) }}
+    {{- end }}
+    {{- /* After an uninstall, a scale to 0 or an orphaning delete, only the claims tell how many members there are. */}}
+    {{- if and (not $isRemoved) (eq $number $replicas) (not $running) }}
+      {{- fail (printf "the claim %s belongs to a node beyond replicas=%d: start the cluster with its former replicas and scale down afterwards, or delete the claim if its node was removed" $claim $replicas) }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
 {{- if or $shrinks $loosens }}
@@ -43,6 +54,9 @@ metadata: {{ $metadata }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ quote $name }}], verbs: [get, patch]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], resourceNames: [{{ quote $name }}], verbs: [get, patch]}
+  {{- range untilStep $replicas $running 1 }}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], resourceNames: [data-{{ $name }}-{{ . }}], verbs: [patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

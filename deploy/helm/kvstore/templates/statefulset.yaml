@@ -17,11 +17,13 @@ kind: StatefulSet
 metadata:
   name: {{ quote $name }}
   labels: { {{- include "kvstore.label" . -}} }
-  {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- if and $running (not $running.spec.replicas) }}
-  {{- /* jobs.yaml has compared replicas with the claims. A rollback repeats an old generation, which admission.yaml refuses. */}}
-  annotations: {kvstore/starts-generation: {{ int64 $running.metadata.generation | quote }}}
-  {{- end }}
+  annotations:
+    kvstore/replicas: {{ int .Values.replicas | quote }}  # so that Helm notices when something else has scaled it
+    {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+    {{- if and $running (not $running.spec.replicas) }}
+    {{- /* jobs.yaml has compared replicas with the claims. A rollback repeats an old generation, which admission.yaml refuses. */}}
+    kvstore/starts-generation: {{ int64 $running.metadata.generation | quote }}
+    {{- end }}
 spec:
   serviceName: {{ quote $name }}
   replicas: {{ .Values.replicas }}
