@@ -8,6 +8,7 @@ Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, Self
@@ -221,6 +222,6 @@ async def read_answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any
 def describe(error: BaseException) -> str:
     return (
         tls_problem(error)
-        or str(error)
+        or re.sub(r" ssl:<[^>]*>", "", str(error))  # aiohttp names the context object
         or ("timed out" if isinstance(error, asyncio.TimeoutError) else type(error).__name__)
     )
