@@ -1,6 +1,7 @@
 """Names the secrets and CAs that a node uses, so that a rotation can be checked against every peer beforehand.
 
-Invariant: a secret's name has 16 bits of its hash, which tells two secrets apart but cannot confirm a guess.
+Invariant: a secret's name has only 16 bits of its hash. That tells two secrets apart, and leaves a random one out of
+           reach. It does help to guess a weak one.
 """
 
 from __future__ import annotations
@@ -29,6 +30,6 @@ class Trust(msgspec.Struct, frozen=True):
         is_same_node = self.secrets[:1] == earlier.secrets[:1] and set(self.issuers) >= set(earlier.issuers)
         return is_same_node and set(self.secrets) >= set(earlier.secrets) and set(self.cas) >= set(earlier.cas)
 
-
-def secret_names(secrets: Sequence[bytes]) -> tuple[str, ...]:
-    return tuple(hashlib.sha256(b"kvstore secret name:" + secret).hexdigest()[:4] for secret in secrets)
+    def with_secrets(self, secrets: Sequence[bytes]) -> Trust:
+        names = (hashlib.sha256(b"kvstore secret name:" + secret).hexdigest()[:4] for secret in secrets)
+        return Trust(tuple(names), self.issuers, self.cas)

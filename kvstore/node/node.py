@@ -34,7 +34,7 @@ from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
 from kvstore.base.tasks import Tasks
-from kvstore.base.trust import Trust, secret_names
+from kvstore.base.trust import Trust
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
@@ -352,7 +352,7 @@ class Node:
 
     def _trust(self) -> Trust:
         of_tls = self.tls.contexts.trust if self.tls else Trust()
-        return Trust(secret_names(self._credentials.secrets), of_tls.issuers, of_tls.cas)
+        return of_tls.with_secrets(self._credentials.secrets)
 
     def _start_cluster_tasks(
         self, coordinator: Coordinator, placement_service: PlacementService, membership: Membership

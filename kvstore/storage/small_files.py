@@ -1,4 +1,4 @@
-"""Replaces the small files of a data directory.
+"""Replaces small files, such as those of a data directory.
 
 Invariant: after a crash, a file has either its old or its new content.
 """
@@ -15,16 +15,19 @@ from kvstore.system.private_files import create_private
 NEW_SUFFIX = ".new"
 
 
-def replace_file(path: Path, data: bytes) -> None:
-    """Blocks for two fsyncs. Raises OSError."""
+def replace_file(path: Path, data: bytes, *, mode: int | None = None, group: int = -1) -> None:
+    """Blocks for two fsyncs. Raises OSError. With `mode`, the file belongs to the caller and to `group`."""
     new = path.with_name(path.name + NEW_SUFFIX)
     with create_private(new) as file:
         file.write(data)
-        # Keep the mode and owner where possible: the node must still read the file after root ran an offline tool.
-        with contextlib.suppress(OSError):
-            old = path.stat()
-            os.fchmod(file.fileno(), old.st_mode & 0o777)
-            os.fchown(file.fileno(), old.st_uid, old.st_gid)
+        if mode is not None:
+            os.fchown(file.fileno(), -1, group)
+            os.fchmod(file.fileno(), mode)
+        else:  # the node must still read the file after root ran an offline tool
+            with contextlib.suppress(OSError):
+                old = path.stat()
+                os.fchmod(file.fileno(), old.st_mode & 0o777)
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
     sync_path(new)
     new.rename(path)
     sync_path(path.parent)

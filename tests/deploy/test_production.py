@@ -206,10 +206,13 @@ def test_settings_that_a_node_refuses_are_taken_back(hosts):
 
 
 def test_settings_that_the_follower_refuses_are_taken_back(hosts):
-    output = hosts.run(3, "echo ARCHIVE_OPTIONS=--retian 30d >> n3/archive/env; kvstore install n3", 1)
+    hosts.run(3, "echo ARCHIVE_OPTIONS=--retian 30d >> n3/archive/env; echo new > n3/archive/added")
+    output = hosts.run(3, "kvstore install n3", 1)
     assert "--retian" in output
-    assert "previous settings" in output
+    assert "every keyspace has a cut" in output
+    assert "runs with the previous ones again" in output
     hosts.run(3, "grep retian /etc/kvstore/archive/env", 1)
+    hosts.run(3, "test ! -e /etc/kvstore/archive/added; rm n3/archive/added")
     hosts.run(3, "systemctl is-active kvstore-archive")
 
 
@@ -283,4 +286,16 @@ def test_a_host_of_two_processes_archives_to_a_directory(hosts):
     assert output.endswith("solo is ready\nevery keyspace has a cut in /mnt/backup/a\n")
     hosts.run(2, "kvctl archive verify /mnt/backup/a --encryption-key-file key")
     assert "replaced node.crt" in hosts.run(2, "kvctl bundle cluster --renew; kvstore install cluster/solo")
-    hosts.run(2, "kvstore uninstall --purge --force; kvctl archive verify /mnt/backup/a --encryption-key-file key")
+
+
+def test_a_hung_host_is_restarted_by_force(hosts):
+    hosts.run(2, "systemctl kill --signal=STOP kvstore")
+    assert "restarted solo\nsolo is ready" in hosts.run(2, "kvstore install cluster/solo --force --wait-max 19")
+
+
+def test_a_host_that_keeps_crashing_is_uninstalled(hosts):
+    folder = "/run/systemd/system/kvstore.service.d"
+    crash = "[Service]\\nExecStart=\\nExecStart=timeout 2 sleep 9\\n"
+    hosts.run(2, f"mkdir {folder}; printf '{crash}' > {folder}/crash.conf")
+    hosts.run(2, "systemctl daemon-reload; systemctl restart kvstore")
+    hosts.run(2, "kvstore uninstall --purge; kvctl archive verify /mnt/backup/a --encryption-key-file key")

@@ -10,6 +10,7 @@ import grp
 import os
 import sysconfig
 import tomllib
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from cryptography import x509
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
-from kvstore.base.trust import Trust, secret_names
+from kvstore.base.trust import Trust
 from kvstore.cli.deploy import node_settings
 from kvstore.cli.deploy.description import (
     ARCHIVE,
@@ -36,8 +37,7 @@ from kvstore.cli.deploy.systemd import UNITS, InstallFailed
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import resolve
 from kvstore.cli.text_input import read_bounded
-from kvstore.storage.syscalls import sync_path
-from kvstore.system.private_files import create_private
+from kvstore.storage.small_files import replace_file
 from kvstore.transport.tls import NodeTls, trust_of
 
 INSTALLED = Path(ETC)
@@ -45,6 +45,7 @@ SCRIPTS = Path(sysconfig.get_path("scripts"))
 NODE_TOML = INSTALLED / "node.toml"
 
 Files = dict[Path, bytes]  # by installed path
+Changes = dict[Path, bytes | None]  # None deletes the file
 
 
 def read_record(folder: Path) -> HostRecord:
@@ -59,8 +60,7 @@ def trust_in(folder: Path) -> Trust:
     chain, bundle = (
         x509.load_pem_x509_certificates(read_bounded(folder / name, MIB)) for name in ("node.crt", "ca.crt")
     )
-    of_tls = trust_of(chain, bundle)
-    return Trust(secret_names(with_bom_variants(read_secrets(folder / "secret"))), of_tls.issuers, of_tls.cas)
+    return trust_of(chain, bundle).with_secrets(with_bom_variants(read_secrets(folder / "secret")))
 
 
 def installed_record() -> HostRecord | None:
@@ -136,28 +136,25 @@ def _settings(data: bytes) -> object:
         return data
 
 
-def write_files(files: Files, group: str, *, keep_times: bool = False) -> Files:
-    """Returns the previous content of the files that it replaced, which is empty for a new one."""
-    group_id, replaced = grp.getgrnam(group).gr_gid, {}
+def write_files(files: Mapping[Path, bytes | None], group: str, *, keep_times: bool = False) -> Changes:
+    """Returns the changes that undo it."""
+    group_id = grp.getgrnam(group).gr_gid
+    undo: Changes = {}
     for path, data in files.items():
         owner, mode = (0, 0o644) if path.parent == UNITS else (group_id, 0o640)
         if path.parent != UNITS:
             path.parent.mkdir(exist_ok=True)
             path.parent.chmod(0o755)
-        before = path.stat() if path.exists() else None
-        if before is not None and (old := path.read_bytes()) == data:
+        before, old = (path.stat(), path.read_bytes()) if path.exists() else (None, None)
+        if old != data:
+            undo[path] = old
+        if data is None:
+            path.unlink(missing_ok=True)
+        elif old == data:
             os.chown(path, 0, owner)
             path.chmod(mode)
-            continue
-        new = path.with_name(f".{path.name}.new")
-        with create_private(new) as file:
-            file.write(data)
-        os.chown(new, 0, owner)
-        new.chmod(mode)
-        if keep_times and before is not None:
-            os.utime(new, ns=(before.st_atime_ns, before.st_mtime_ns))
-        sync_path(new)
-        new.replace(path)
-        sync_path(path.parent)
-        replaced[path] = b"" if before is None else old
-    return replaced
+        else:
+            replace_file(path, data, mode=mode, group=owner)
+            if keep_times and before is not None:
+                os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    return undo

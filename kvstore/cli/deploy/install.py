@@ -34,6 +34,7 @@ from kvstore.cli.deploy.description import (
     NODE_UNIT,
     Archive,
     Host,
+    HostRecord,
     ip_of,
 )
 from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, trust_in, write_files
@@ -73,11 +74,11 @@ def install(folder: Path, wait: bool, wait_max: float, force: bool, nat: bool, n
     """
 
     async def steps() -> None:
-        source = HostFolder.read(folder)
-        is_first = _check_identity(source)
+        source, installed = HostFolder.read(folder), installed_record()
+        is_first = _check_identity(source, installed)
         if is_first and not nat:
             _check_address(source.record.host)
-        installation = Installation(source, seconds=wait_max, force=force)
+        installation = Installation(source, installed, seconds=wait_max, force=force)
         is_ready = await installation.install_node(wait=wait)
         if source.follower and not no_follower:
             await installation.install_follower(verify=is_ready)
@@ -105,7 +106,7 @@ def uninstall(purge: bool, wait_max: float, force: bool) -> None:
             return
         if purge:
             _refuse_inner_mounts()
-        if NODE.state().pid and not force:
+        if not force:
             await _reserve_stop(LocalHost(record), f"{record.host.name} was not stopped", wait_max)
         _remove_follower()
         NODE.remove()
@@ -135,8 +136,9 @@ def _say(text: str) -> None:
 
 
 class Installation:
-    def __init__(self, source: HostFolder, *, seconds: float, force: bool) -> None:
+    def __init__(self, source: HostFolder, installed: HostRecord | None, *, seconds: float, force: bool) -> None:
         self._source = source
+        self._installed = installed  # before this run
         self._name = source.record.host.name
         self._local = LocalHost(source.record)
         self._seconds = seconds
@@ -145,7 +147,7 @@ class Installation:
 
     async def install_node(self, *, wait: bool) -> bool:
         """Whether the host is ready. Otherwise it runs, and waits for a cluster."""
-        source, state, record = self._source, NODE.state(), installed_record()
+        source, state, record = self._source, NODE.state(), self._installed
         NODE.create_user()
         _check_program(NODE.user)
         if record is None:  # first, because it marks the other files as this command's
@@ -160,8 +162,8 @@ class Installation:
         running = LocalHost(record)
         if not self._force:
             await self._check_rotation(running)
-        await self._reload(running)
-        if not source.needs_restart(state.started) and not _is_package_newer(state.started):
+        is_reloaded = await self._reload(running)
+        if is_reloaded and not source.needs_restart(state.started) and not _is_package_newer(state.started):
             write_files(source.fixed, NODE.user, keep_times=True)
             NODE.enable()
             return await self._await_cluster(wait=wait)
@@ -191,18 +193,19 @@ class Installation:
                 f"if this host has missed the rotation, {_FORCE_HINT}",
             ) from None
 
-    async def _reload(self, running: LocalHost) -> None:
+    async def _reload(self, running: LocalHost) -> bool:
+        """False if the node does not answer, and --force is given."""
         replaced = write_files(self._source.live, NODE.user)
         try:
             await self._while_running(running.check_certificate)  # it now handles SIGHUP
         except NotYet as error:
             if not self._force:
                 raise self._failure(f"{self._name} has not loaded its files: {error}") from None
-            NODE.restart()
-            return
+            return False
         NODE.reload()  # even without a change, which an interrupted run may have made
         if replaced:
             _say(f"replaced {', '.join(sorted(path.name for path in replaced))}")
+        return True
 
     async def _restart(self, running: LocalHost, *, wait: bool) -> bool:
         previous = write_files(self._source.fixed, NODE.user)
@@ -273,31 +276,34 @@ class Installation:
         _check_program(FOLLOWER.user)
         if archive.is_directory:
             _prepare_directory(Path(archive.url), FOLLOWER.user)
-        previous = write_files(files, FOLLOWER.user)
-        for path in (INSTALLED / ARCHIVE).iterdir():
-            if path not in files and path.is_file():
-                previous[path] = path.read_bytes()
-                path.unlink()
+        unwanted = dict.fromkeys(path for path in (INSTALLED / ARCHIVE).glob("*") if path.is_file())
+        previous = write_files(unwanted | files, FOLLOWER.user)
         state = FOLLOWER.state()
         try:
-            await self._start_follower(archive, state, verify=verify)
+            return await self._start_follower(archive, state, verify=verify)
         except Exited as exited:
-            if not (state.pid and previous):
+            if not (state.pid and previous and self._installed and (earlier := self._installed.archive)):
                 raise
             exited.show()
-            write_files(previous, FOLLOWER.user)
-            FOLLOWER.restart()
-            raise InstallFailed("the follower was started again with its previous settings") from None
+        write_files(previous, FOLLOWER.user)
+        _say("starting the follower with its previous settings")
+        FOLLOWER.restart()
+        await self._await_cuts(earlier, is_restarted=True)
+        raise InstallFailed("the follower refused its new settings, and runs with the previous ones again")
 
     async def _start_follower(self, archive: Archive, before: State, *, verify: bool) -> None:
-        began, changes = time.time(), (path.stat().st_mtime for path in self._source.follower)
+        changes = (path.stat().st_mtime for path in self._source.follower)
         if is_restarted := not before.pid or _is_package_newer(before.started) or max(changes) > before.started:
             FOLLOWER.restart()
         FOLLOWER.enable()
-        if not verify:
+        if verify:
+            await self._await_cuts(archive, is_restarted=is_restarted)
+        else:
             _say(f"the archive at {archive.url} is not checked: its follower waits for the cluster")
-            return
+
+    async def _await_cuts(self, archive: Archive, *, is_restarted: bool) -> None:
         state = FOLLOWER.state()
+        began = state.started if is_restarted else time.time()
 
         async def check() -> None:
             if FOLLOWER.state().pid != state.pid or not state.pid:
@@ -320,7 +326,7 @@ async def _reserve_stop(running: LocalHost, refusal: str, seconds: float) -> Non
     async def reserve() -> None:
         nonlocal told
         try:
-            if await running.is_member():
+            if NODE.state().pid and await running.is_member():  # each time, in case it keeps crashing
                 await running.reserve_stop()
         except NotYet as error:
             if not told:
@@ -334,9 +340,9 @@ async def _reserve_stop(running: LocalHost, refusal: str, seconds: float) -> Non
         raise InstallFailed(f"{refusal}: {error}", f"kvctl doctor shows what is down; {_FORCE_HINT}") from None
 
 
-def _check_identity(source: HostFolder) -> bool:
+def _check_identity(source: HostFolder, installed: HostRecord | None) -> bool:
     """Whether this is the first installation at the host's address."""
-    if (installed := installed_record()) is None:
+    if installed is None:
         return True
     if (installed.bundle, installed.host.name) != (source.record.bundle, source.record.host.name):
         which = "" if installed.bundle == source.record.bundle else " of another bundle"
