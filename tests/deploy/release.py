@@ -46,6 +46,13 @@ class Release:
     def delete(self, number, query=""):
         return self.plane.request("DELETE", f"{self._pods}/kvstore-{number}?{query}")
 
+    def delete_claim(self, number):
+        """With its pod. This plane has no controller that would release the claim."""
+        self.delete(number, "gracePeriodSeconds=0")
+        path = f"/api/v1/namespaces/{self.namespace}/persistentvolumeclaims/data-kvstore-{number}"
+        self.plane.call("PATCH", path, {"metadata": {"finalizers": None}})
+        self.plane.call("DELETE", path)
+
     def evict(self, number):
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": f"kvstore-{number}"}}
         return self.plane.request("POST", f"{self._pods}/kvstore-{number}/eviction", body)[0]

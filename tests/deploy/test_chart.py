@@ -167,18 +167,20 @@ def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):
 
 class ApiServer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(self.server.status)
+        self.send_response(403 if self.command == self.server.refused else 200)
         self.end_headers()
-        self.wfile.write(b'{"metadata": {"generation": 7}, "spec": {"replicas": 4}}')
+        found = {"metadata": {"generation": 7, "managedFields": []}, "spec": {"replicas": 4, "maxUnavailable": 1}}
+        self.wfile.write(json.dumps(found).encode())
 
     def do_PATCH(self):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         with self.server.calls.open("a") as calls:
-            print("-", self.path.rpartition("/")[2], *patch["metadata"]["annotations"].values(), file=calls)
+            for key, value in patch["metadata"].get("annotations", {}).items():
+                print("-", key, value, file=calls)
         self.do_GET()
 
 
-def prepare(folder, zones, *, fails="never", down=(), status=200):
+def prepare(folder, zones, *, fails="never", down=(), refused=None):
     """Scales down to three nodes against a scripted kvctl. Returns the result and the changes that were requested."""
     members = [{"name": f"kvstore-{number}", "labels": {"zone": zone}} for number, zone in enumerate(zones)]
     members = [one | {"state": "dead" if one["name"] in down else "alive"} for one in members]
@@ -194,7 +196,7 @@ def prepare(folder, zones, *, fails="never", down=(), status=200):
     tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
     command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", "60", folder]
     with serving(ApiServer, tls) as api:
-        api.status, api.calls = status, folder / "calls"
+        api.refused, api.calls = refused, folder / "calls"
         variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
         variables |= {"PATH": f"{folder}:{os.defpath}", "NAMESPACE": "db"}
         done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
@@ -215,12 +217,17 @@ def test_scaling_down_needs_every_remaining_node(tmp_path):
 def test_scaling_down_is_permitted_last(tmp_path):
     done, changes = prepare(tmp_path, "abca")
     assert done.returncode == 0
-    assert changes[2:] == ["remove kvstore-3 --yes", "data-kvstore-3 true", "kvstore 7:3", "kvstore 7:1"]
+    assert changes[2:] == ["kvstore/removed true", "remove kvstore-3 --yes", "kvstore/prepared 7:3"]
 
 
 def test_nothing_is_drained_without_the_api_server(tmp_path):
-    done, changes = prepare(tmp_path, "abca", status=403)
+    done, changes = prepare(tmp_path, "abca", refused="GET")
     assert (done.returncode, changes, "HTTP 403" in done.stderr) == (1, [], True)
+
+
+def test_nothing_is_removed_once_helm_has_taken_the_role_away(tmp_path):
+    done, changes = prepare(tmp_path, "abca", refused="PATCH")
+    assert (done.returncode, [one for one in changes if one.startswith("remove")]) == (1, [])
 
 
 def test_no_node_is_removed_until_all_are_drained(tmp_path):

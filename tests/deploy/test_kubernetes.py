@@ -211,9 +211,7 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     for number in (3, 4):
         grow = release.run("helm upgrade kvstore deploy/helm/kvstore -n db --set replicas=5")
         assert f"data-kvstore-{number} belongs to a node that was removed" in grow.stderr
-        release.delete(number, "gracePeriodSeconds=0")
-        release.do(f"""kubectl -n db patch pvc data-kvstore-{number} -p '{{"metadata": {{"finalizers": null}}}}'""")
-        release.do(f"kubectl -n db delete pvc data-kvstore-{number}")
+        release.delete_claim(number)
     plane.install(namespace, {"replicas": 5})
     refuses("helm rollback kvstore 1 -n db")
     refuses("helm rollback kvstore 4 -n db")  # its Job has run, but before the cluster grew again
@@ -224,10 +222,9 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
         set_status(plane, *scheduled(plane, namespace, 1, "kvstore-configure"), phase="Succeeded")
     assert release.budget()["spec"]["maxUnavailable"] == 2
 
-    *permit, patch = manual("kvstore/prepared")
-    release.do("\n".join(permit))
-    assert "drains them first" in release.run(patch.replace("3", "4")).stderr
-    release.do(patch)
+    by_hand = "\n".join(manual("kvstore/prepared"))
+    assert "drains them first" in release.run(by_hand.replace(": 3}", ": 4}")).stderr
+    release.do(by_hand)
     assert release.stateful_set()["spec"]["replicas"] == 3
     for number in release.stopping():
         release.delete(number, "gracePeriodSeconds=0")
@@ -246,6 +243,19 @@ def test_a_rollback_does_not_complete_a_scale_down_that_failed(plane, namespace,
     assert "drains them first" in release.run("helm rollback kvstore 2 -n db").stderr
     assert release.stateful_set()["spec"]["replicas"] == 5
     plane.install(namespace, {"replicas": 5})  # Helm is not left in the middle of an operation
+
+
+@pytest.mark.parametrize("apply", ["--server-side=true", "--server-side=false"])
+def test_an_upgrade_that_fails_after_its_job_leaves_no_permission(plane, namespace, release, local, apply):
+    plane.install(namespace, {}, apply)
+    release.do("kubectl -n db scale statefulset/kvstore --replicas=4")
+    plane.install(namespace, {"replicas": 4})
+    with release.job_of_upgrade("prepare", {"resources": {"limits": {"memory": "512Mi"}}}) as (helm, pod):
+        local.run_job_without_cluster(pod)
+    assert (helm.returncode, release.stateful_set()["spec"]["replicas"]) == (1, 3)
+    release.delete_claim(3)
+    plane.install(namespace, {"replicas": 4})  # without a conflict
+    assert "drains them first" in release.run("helm rollback kvstore 1 -n db").stderr
 
 
 def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace, release):

@@ -22,7 +22,15 @@ from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 PROGRAMS: dict[str, click.Group] = {"kvctl": kvctl, "kvstore": kvstore}
-THIRD_PARTY_OPTIONS = {"--profile", "--path-as-is", "--keys-only", "--delete-emptydir-data"}  # of other programs
+# Of other programs.
+THIRD_PARTY_OPTIONS = {
+    "--profile",
+    "--path-as-is",
+    "--keys-only",
+    "--delete-emptydir-data",
+    "--no-hooks",
+    "--force-conflicts",
+}
 
 
 def spans(page: Path) -> Iterator[str]:

@@ -121,7 +121,7 @@ archive:
     # changing it.
     caSecret: ""
     # Set one of these three. For EKS Pod Identity, set the last two.
-    credentialsSecret: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    credentialsSecret: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Restart the follower after changing it
     serviceAccountName: ""  # an existing account with a workload identity
     instanceRole: false  # ask the cloud's metadata service
   resources:

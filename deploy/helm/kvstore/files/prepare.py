@@ -1,10 +1,11 @@
-"""Prepares a running cluster for fewer pods or a larger disruption budget. It can be repeated after a failure.
+"""Gives a running cluster fewer pods or a larger disruption budget, before Helm would. It can be repeated.
 
 Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS CREDENTIALS_DIRECTORY.
 ZONE_PODS_MAX is 0 if zones are not required.
 
 Invariant: no node is removed until all that are leaving are empty.
-Invariant: the annotation that the admission policy asks for is written last, so only a success permits the change.
+Invariant: no node is removed until its claim is marked. Once Helm has given up, this Job has no right to mark it.
+Invariant: the admission policy's permission is given and used in one request, so none is left for a later rollback.
 """
 
 import http.client
@@ -18,6 +19,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
+MANAGER = "kvstore-prepare"
+
 
 def kvctl(*words, advice=""):
     done = subprocess.run(["kvctl", "-o", "json", *words], stdout=subprocess.PIPE, check=False)
@@ -26,9 +29,8 @@ def kvctl(*words, advice=""):
     return json.loads(done.stdout)
 
 
-def kubernetes(resource, patch=None):
+def kubernetes(path, patch=None):
     """Reads an object, or changes it. None if it does not exist."""
-    path = resource.format(os.environ["NAMESPACE"])
     try:
         context = ssl.create_default_context(cafile=f"{credentials}/ca.crt")
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters' CAs lack extensions that Python 3.13 demands
@@ -48,8 +50,12 @@ def kubernetes(resource, patch=None):
     return json.loads(body)
 
 
-def annotate(resource, key, value):
-    kubernetes(resource, {"metadata": {"annotations": {key: value}}})
+def change(path, found, field, value):
+    """Afterwards nobody owns the field, or Helm's next change to it would be a conflict."""
+    permission = {"kvstore/prepared": f"{found['metadata']['generation']}:{value}"}
+    patch = {"metadata": {"annotations": permission}, "spec": {field: value}}
+    owners = kubernetes(f"{path}?fieldManager={MANAGER}", patch)["metadata"]["managedFields"]
+    kubernetes(path, {"metadata": {"managedFields": [one for one in owners if one["manager"] != MANAGER]}})
 
 
 def ordinal(member):
@@ -60,9 +66,11 @@ def ordinal(member):
 
 name, *numbers, credentials = sys.argv[1:]
 replicas, unavailable, zone_pods_max, drain_seconds = map(int, numbers)
-stateful_set = "/apis/apps/v1/namespaces/{}/statefulsets/" + name
-wanted = {stateful_set: replicas, "/apis/policy/v1/namespaces/{}/poddisruptionbudgets/" + name: unavailable}
-running = {resource: kubernetes(resource) for resource in wanted}  # first, so that a refusal changes nothing
+namespace = f"namespaces/{os.environ['NAMESPACE']}"
+set_path = f"/apis/apps/v1/{namespace}/statefulsets/{name}"
+budget_path = f"/apis/policy/v1/{namespace}/poddisruptionbudgets/{name}"
+stateful_set, budget = kubernetes(set_path), kubernetes(budget_path)  # first, so that a refusal changes nothing
+pods = stateful_set["spec"]["replicas"] if stateful_set else 0
 members = kvctl("members")
 leaving = [member["name"] for member in members if ordinal(member) >= replicas]
 
@@ -96,12 +104,14 @@ for node in leaving:  # all first, so that no replica moves to a node that is al
     kvctl("node", "drain", node, advice=advice)
 for node in leaving:
     kvctl("node", "drain", node, "--wait", f"--wait-max={max(1, deadline - time.monotonic()):.0f}", advice=advice)
+for number in range(replicas, pods):
+    mark = {"metadata": {"annotations": {"kvstore/removed": "true"}}}
+    kubernetes(f"/api/v1/{namespace}/persistentvolumeclaims/data-{name}-{number}", mark)
 for node in leaving:
     kvctl("node", "remove", node, "--yes", advice="Repeat the upgrade.")
     print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)
 
-for number in range(replicas, running[stateful_set]["spec"]["replicas"] if running[stateful_set] else 0):
-    annotate("/api/v1/namespaces/{}/persistentvolumeclaims/" + f"data-{name}-{number}", "kvstore/removed", "true")
-for resource, value in wanted.items():
-    if found := running[resource]:
-        annotate(resource, "kvstore/prepared", f"{found['metadata']['generation']}:{value}")
+if replicas < pods:
+    change(set_path, stateful_set, "replicas", replicas)
+if budget and budget["spec"]["maxUnavailable"] < unavailable:
+    change(budget_path, budget, "maxUnavailable", unavailable)

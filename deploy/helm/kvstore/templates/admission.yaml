@@ -68,8 +68,8 @@ spec:
   validationActions: [Deny]
   paramRef: {name: {{ quote $name }}, namespace: {{ quote $namespace }}, parameterNotFoundAction: Allow}
 ---
-# Invariant: the two changes that need the prepare Job are made only after it has succeeded. It records that on the
-# running object: a permission in the manifest would also reach a rollback to a revision whose Job had failed.
+# Invariant: the two changes that need the prepare Job are made by that Job, which names the generation that it checked.
+# A permission in the manifest would also reach a rollback to a revision whose Job had failed.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -87,7 +87,7 @@ spec:
         operations: [UPDATE]
   variables:
     - {name: generation, expression: "string(oldObject.metadata.?generation.orValue(0))"}
-    - {name: prepared, expression: "oldObject.metadata.?annotations['kvstore/prepared'].orValue('')"}
+    - {name: prepared, expression: "object.metadata.?annotations['kvstore/prepared'].orValue('')"}
     - {name: replicas, expression: "object.spec.?replicas.orValue(0)"}
     - {name: unavailable, expression: "string(object.spec.?maxUnavailable.orValue(1))"}
   validations:
