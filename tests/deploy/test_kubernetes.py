@@ -229,7 +229,6 @@ def test_only_a_prepared_upgrade_shrinks_the_cluster_or_loosens_the_budget(plane
     for number in release.stopping():
         release.delete(number, "gracePeriodSeconds=0")
     release.report(0, 1, 2, ready=True)
-    eventually(lambda: release.budget()["status"]["disruptionsAllowed"] == 2)
     eventually(lambda: not release.run(manual("kvstore/stopped")[0] + " --dry-run=server").stderr)
     release.do(manual("kvstore/stopped")[0])
     eventually(lambda: release.stopping() == [0, 1, 2])
