@@ -88,13 +88,22 @@ class LocalPods(contextlib.ExitStack):
         (container,) = pod["spec"]["initContainers" if init else "containers"]
         return subprocess.run(**self._process(pod, container, command), capture_output=True, timeout=180)
 
-    def run_job_without_cluster(self, pod):
-        """Runs the prepare Job with a kvctl that lists no node to drain, and reports its success."""
-        self.mount(pod | {"spec": pod["spec"] | {"volumes": pod["spec"]["volumes"][1:]}})
+    def mount_credentials(self, pod):
+        """Only those for the API server."""
+        volumes = [one for one in pod["spec"]["volumes"] if one["name"] == "kubernetes"]
+        self.mount(pod | {"spec": pod["spec"] | {"volumes": volumes}})
+
+    def run_without_cluster(self, pod):
+        """Runs the prepare Job with a kvctl that lists no node to drain."""
         (self._folder / "kvctl").write_text("#!/bin/sh\necho []\n")
         (self._folder / "kvctl").chmod(0o700)
         path = f"PATH={self._folder}:{Path(sys.executable).parent}"
-        done = self.run(pod, "env", path, *pod["spec"]["containers"][0]["command"])
+        return self.run(pod, "env", path, *pod["spec"]["containers"][0]["command"])
+
+    def run_job_without_cluster(self, pod):
+        """Also reports its success."""
+        self.mount_credentials(pod)
+        done = self.run_without_cluster(pod)
         assert done.returncode == 0, done.stderr
         set_status(self._plane, pod, phase="Succeeded")
 

@@ -180,7 +180,7 @@ class ApiServer(http.server.BaseHTTPRequestHandler):
         self.do_GET()
 
 
-def prepare(folder, zones, *, fails="never", down=(), refused=None):
+def prepare(folder, zones, *, fails="never", down=(), refused=None, pods=4):
     """Scales down to three nodes against a scripted kvctl. Returns the result and the changes that were requested."""
     members = [{"name": f"kvstore-{number}", "labels": {"zone": zone}} for number, zone in enumerate(zones)]
     members = [one | {"state": "dead" if one["name"] in down else "alive"} for one in members]
@@ -194,7 +194,7 @@ def prepare(folder, zones, *, fails="never", down=(), refused=None):
     (folder / "ca.crt").symlink_to("tls/ca.crt")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
-    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", "3", "1", "1", "60", folder]
+    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", str(pods), "3", "1", "1", "60", folder]
     with serving(ApiServer, tls) as api:
         api.refused, api.calls = refused, folder / "calls"
         variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
@@ -223,6 +223,11 @@ def test_scaling_down_is_permitted_last(tmp_path):
 def test_nothing_is_drained_without_the_api_server(tmp_path):
     done, changes = prepare(tmp_path, "abca", refused="GET")
     assert (done.returncode, changes, "HTTP 403" in done.stderr) == (1, [], True)
+
+
+def test_nothing_is_drained_if_the_stateful_set_was_scaled_meanwhile(tmp_path):
+    done, changes = prepare(tmp_path, "abcab", pods=5)
+    assert (done.returncode, changes, "no longer has 5 pods" in done.stderr) == (1, [], True)
 
 
 def test_nothing_is_removed_once_helm_has_taken_the_role_away(tmp_path):

@@ -40,7 +40,7 @@ def plane(tmp_path_factory):
             labels = {"kubernetes.io/hostname": name, "pool": "large" if zone in ("a", "b") else "small"}
             metadata = {"name": name, "labels": labels | ({ZONE: zone} if zone else {})}
             plane.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": {"allocatable": ALLOCATABLE}})
-        for number in range(120):
+        for number in range(200):  # no claim is ever released
             disk = {"capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
             plane.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": f"disk-{number}"}, "spec": disk})
         for kind in ("PodMonitor", "PrometheusRule"):
@@ -255,6 +255,17 @@ def test_an_upgrade_that_fails_after_its_job_leaves_no_permission(plane, namespa
     release.delete_claim(3)
     plane.install(namespace, {"replicas": 4})  # without a conflict
     assert "drains them first" in release.run("helm rollback kvstore 1 -n db").stderr
+
+
+@pytest.mark.parametrize("command", ["rollback kvstore 1", "upgrade kvstore deploy/helm/kvstore --reuse-values"])
+def test_the_job_of_an_interrupted_upgrade_loses_its_rights(plane, namespace, release, local, command):
+    plane.install(namespace, {"replicas": 4})
+    with release.job_of_upgrade("prepare", {"replicas": 3}) as (helm, pod):
+        local.mount_credentials(pod)
+        helm.terminate()
+    release.do(f"helm -n db {command}")
+    done = local.run_without_cluster(pod)
+    assert (done.returncode, "HTTP 401" in done.stderr, release.stateful_set()["spec"]["replicas"]) == (1, True, 4)
 
 
 def test_a_cluster_with_a_pod_down_is_stopped_and_started_whole(plane, namespace, release):

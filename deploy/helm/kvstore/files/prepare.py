@@ -1,10 +1,11 @@
 """Gives a running cluster fewer pods or a larger disruption budget, before Helm would. It can be repeated.
 
-Arguments: NAME REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS CREDENTIALS_DIRECTORY.
-ZONE_PODS_MAX is 0 if zones are not required.
+Arguments: NAME PODS REPLICAS MAX_UNAVAILABLE ZONE_PODS_MAX DRAIN_SECONDS CREDENTIALS_DIRECTORY.
+PODS is the number that Helm saw. ZONE_PODS_MAX is 0 if zones are not required.
 
 Invariant: no node is removed until all that are leaving are empty.
-Invariant: no node is removed until its claim is marked. Once Helm has given up, this Job has no right to mark it.
+Invariant: no node is removed until its claim is marked. Helm's timeout and its next upgrade or rollback take away
+           this Job's right to do that.
 Invariant: the admission policy's permission is given and used in one request, so none is left for a later rollback.
 """
 
@@ -22,7 +23,7 @@ from pathlib import Path
 MANAGER = "kvstore-prepare"
 
 
-def kvctl(*words, advice=""):
+def kvctl(*words):
     done = subprocess.run(["kvctl", "-o", "json", *words], stdout=subprocess.PIPE, check=False)
     if done.returncode:
         sys.exit(f"kvctl {' '.join(words)} failed. {advice}")
@@ -42,17 +43,23 @@ def kubernetes(path, patch=None):
         response = server.getresponse()
         body = response.read()
     except (OSError, http.client.HTTPException) as error:
-        sys.exit(f"cannot reach the API server: {error}. Repeat the upgrade once this Job can.")
+        sys.exit(f"cannot reach the API server: {error}. {advice}")
     if response.status == 404:
         return None
     if response.status != 200:
-        sys.exit(f"{path}: HTTP {response.status}: {body[:500].decode(errors='replace')}. Repeat the upgrade.")
+        sys.exit(f"{path}: HTTP {response.status}: {body[:500].decode(errors='replace')}. {advice}")
     return json.loads(body)
 
 
-def change(path, found, field, value):
+def check_pods():
+    found = kubernetes(set_path)
+    if (found["spec"]["replicas"] if found else 0) != pods:
+        sys.exit(f"the StatefulSet no longer has {pods} pods, so no node was removed. {advice}")
+
+
+def change(path, field, value):
     """Afterwards nobody owns the field, or Helm's next change to it would be a conflict."""
-    permission = {"kvstore/prepared": f"{found['metadata']['generation']}:{value}"}
+    permission = {"kvstore/prepared": f"{kubernetes(path)['metadata']['generation']}:{value}"}
     patch = {"metadata": {"annotations": permission}, "spec": {field: value}}
     owners = kubernetes(f"{path}?fieldManager={MANAGER}", patch)["metadata"]["managedFields"]
     kubernetes(path, {"metadata": {"managedFields": [one for one in owners if one["manager"] != MANAGER]}})
@@ -65,12 +72,12 @@ def ordinal(member):
 
 
 name, *numbers, credentials = sys.argv[1:]
-replicas, unavailable, zone_pods_max, drain_seconds = map(int, numbers)
+pods, replicas, unavailable, zone_pods_max, drain_seconds = map(int, numbers)
 namespace = f"namespaces/{os.environ['NAMESPACE']}"
 set_path = f"/apis/apps/v1/{namespace}/statefulsets/{name}"
 budget_path = f"/apis/policy/v1/{namespace}/poddisruptionbudgets/{name}"
-stateful_set, budget = kubernetes(set_path), kubernetes(budget_path)  # first, so that a refusal changes nothing
-pods = stateful_set["spec"]["replicas"] if stateful_set else 0
+advice = "Nothing was changed."  # ends each failure's message
+check_pods()  # first, so that a refusal changes nothing
 members = kvctl("members")
 leaving = [member["name"] for member in members if ordinal(member) >= replicas]
 
@@ -98,20 +105,25 @@ if leaving and zone_pods_max:
             f"{dict(sorted(zones.items()))}. Choose another number of replicas, or set zones.required=false"
         )
 
-advice = f"Repeat the upgrade, or cancel it with kvctl node undrain for each of: {' '.join(leaving)}"
+if leaving:
+    advice = f"Repeat the upgrade, or cancel it with kvctl node undrain for each of: {' '.join(leaving)}"
 deadline = time.monotonic() + drain_seconds
 for node in leaving:  # all first, so that no replica moves to a node that is also leaving
-    kvctl("node", "drain", node, advice=advice)
+    kvctl("node", "drain", node)
 for node in leaving:
-    kvctl("node", "drain", node, "--wait", f"--wait-max={max(1, deadline - time.monotonic()):.0f}", advice=advice)
-for number in range(replicas, pods):
-    mark = {"metadata": {"annotations": {"kvstore/removed": "true"}}}
-    kubernetes(f"/api/v1/{namespace}/persistentvolumeclaims/data-{name}-{number}", mark)
-for node in leaving:
-    kvctl("node", "remove", node, "--yes", advice="Repeat the upgrade.")
-    print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)
+    kvctl("node", "drain", node, "--wait", f"--wait-max={max(1, deadline - time.monotonic()):.0f}")
+check_pods()
+for number in range(replicas, max([pods, *(ordinal(member) + 1 for member in members)])):
+    node = f"{name}-{number}"
+    if number < pods:
+        mark = {"metadata": {"annotations": {"kvstore/removed": "true"}}}
+        kubernetes(f"/api/v1/{namespace}/persistentvolumeclaims/data-{node}", mark)
+    advice = "Repeat the upgrade."
+    if node in leaving:
+        kvctl("node", "remove", node, "--yes")
+        print(f"removed {node}; delete the claim data-{node} before scaling up again", flush=True)
 
 if replicas < pods:
-    change(set_path, stateful_set, "replicas", replicas)
-if budget and budget["spec"]["maxUnavailable"] < unavailable:
-    change(budget_path, budget, "maxUnavailable", unavailable)
+    change(set_path, "replicas", replicas)
+if (budget := kubernetes(budget_path)) and budget["spec"]["maxUnavailable"] < unavailable:
+    change(budget_path, "maxUnavailable", unavailable)

@@ -95,6 +95,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   backoffLimit: {{ .retries }}
+  activeDeadlineSeconds: {{ add .root.Values.drainTimeoutSeconds 3600 }}  # for a pod that cannot start
   ttlSecondsAfterFinished: 86400
   template:
     metadata:

@@ -25,7 +25,7 @@
   {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
     {{- $isRemoved := dig "metadata" "annotations" "kvstore/removed" "" . }}
     {{- if and $isRemoved (lt $number $replicas) }}
-      {{- fail (printf "the claim %s belongs to a node that was removed, and cannot rejoin: delete the claim and any pod that uses it, or set replicas=%d" $claim $number) }}
+      {{- fail (printf "the claim %s belongs to a node that was removed, and cannot rejoin: delete the claim and any pod that uses it, or set replicas=%d. If the scale-down was interrupted and kvctl members still lists that node, instead run: kubectl -n %s annotate pvc %s kvstore/removed-" $claim $number $.Release.Namespace $claim) }}
     {{- end }}
     {{- /* After an uninstall, a scale to 0 or an orphaning delete, only the claims tell how many members there are. */}}
     {{- if and (not $isRemoved) (eq $number $replicas) (not $running) }}
@@ -34,19 +34,21 @@
   {{- end }}
 {{- end }}
 {{- $loosens := lt (lookup "policy/v1" "PodDisruptionBudget" .Release.Namespace $name | dig "spec" "maxUnavailable" $unavailable | int) $unavailable }}
-{{- if or $shrinks $loosens }}
-{{- $zones := include "kvstore.podsPerZone" . }}
-{{- $script := .Files.Get "files/prepare.py" }}
-{{- $command := list "python3" "-c" $script $name $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) "/run/kubernetes" }}
 {{- /* pre-install is for a release that takes over an existing StatefulSet. */}}
 {{- $hook := "pre-install,pre-upgrade" }}
 {{- $account := printf "%s-prepare" $name }}
 {{- $annotations := dict "helm.sh/hook" $hook "helm.sh/hook-weight" "-1" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $metadata := dict "name" $account "labels" (include "kvstore.label" . | fromYaml) "annotations" $annotations | toJson }}
+# Every upgrade and rollback replaces this account and then deletes it. So a Job that an interrupted upgrade has left
+# running cannot remove nodes after them.
 apiVersion: v1
 kind: ServiceAccount
-metadata: {{ $metadata }}
+metadata: {{ replace $hook (printf "%s,pre-rollback" $hook) $metadata }}
 automountServiceAccountToken: false
+{{- if or $shrinks $loosens }}
+{{- $zones := include "kvstore.podsPerZone" . }}
+{{- $script := .Files.Get "files/prepare.py" }}
+{{- $command := list "python3" "-c" $script $name $running $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) "/run/kubernetes" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
