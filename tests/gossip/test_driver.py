@@ -29,6 +29,8 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 SECRET, OTHER = b"s" * 32, b"t" * 32
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
+# A TCP probe gets what is left of the period, even after a pause. Both ends of its handshake run in this process.
+TIME_FOR_TCP = with_settings(probe_seconds=0.5)
 
 
 @asynccontextmanager
@@ -99,7 +101,7 @@ async def test_who_is_cut_off_for_a_while_refutes() -> None:
 
 async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
     """A firewall that lets no UDP through: nobody is suspected, however long that lasts."""
-    async with cluster() as (one, two, three):
+    async with cluster(settings=TIME_FOR_TCP) as (one, two, three):
         three.endpoint.cut = True
         saved = one.driver._swim.counters, two.driver._swim.counters
         await until(lambda: min(one.stream_saved for one in saved) >= 3)
@@ -107,10 +109,10 @@ async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
         assert one.state("n3") == ALIVE
 
 
-@pytest.mark.parametrize("seconds", [0.15, 0.3])
+@pytest.mark.parametrize("seconds", [0.45, 0.6])
 async def test_a_pause_during_a_tcp_probe_suspects_nobody(seconds, monkeypatch) -> None:
     """The shorter pause outlasts the probe's deadline, and the longer one also the timeout of its connection."""
-    async with cluster(2) as (one, two):
+    async with cluster(2, settings=TIME_FOR_TCP) as (one, two):
         answers, paused = one.driver._push_pull.answers, []
 
         async def pausing(*args, **options):
