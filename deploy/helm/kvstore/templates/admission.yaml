@@ -68,7 +68,7 @@ spec:
   validationActions: [Deny]
   paramRef: {name: {{ quote $name }}, namespace: {{ quote $namespace }}, parameterNotFoundAction: Allow}
 ---
-# Invariant: the two changes that need the prepare Job are made by that Job, which names the generation that it checked.
+# Invariant: the two changes that need the prepare Job are made by that Job, whose permission lasts for one generation.
 # A permission in the manifest would also reach a rollback to a revision whose Job had failed.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
