@@ -7,6 +7,7 @@ Invariant: only the owner can read any part of a bundle.
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 import shutil
@@ -27,8 +28,7 @@ from kvstore.cli.deploy.description import ARCHIVE, BUNDLE_FILE, FOLLOWER_UNIT, 
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
-from kvstore.storage.small_files import replace_file
-from kvstore.system.private_files import FILE_MODE, make_private_directory
+from kvstore.system.private_files import create_private, make_private_directory
 from kvstore.transport.certificates import KeyPair, hosts_of, make_ca, make_node
 
 _T = TypeVar("_T")
@@ -107,8 +107,7 @@ class BundleDirectory:
         for name, data in update.files.items():
             path = self.path / name
             if not path.exists() or path.read_bytes() != data:
-                make_private_directory(path.parent)
-                replace_file(path, data, mode=FILE_MODE)
+                _replace(path, data)
                 changed.append(name)
         return changed
 
@@ -167,3 +166,14 @@ def _check_keys(path: Path) -> None:
         Keys.load(str(path))
     except InvalidKeyFile as error:
         raise ValueError(f"{error}. Create a key with: openssl rand -hex 32") from None
+
+
+def _replace(path: Path, data: bytes) -> None:
+    """Unlike `small_files.replace_file`, it needs no POSIX."""
+    make_private_directory(path.parent)
+    new = path.with_name(f".{path.name}.new")
+    with create_private(new) as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    new.replace(path)
