@@ -130,7 +130,7 @@ class ControlPlane(contextlib.ExitStack):
         with self.installing(namespace, values, *options) as helm:
             output = helm.communicate()[0]
         assert helm.returncode == 0, output
-        assert "Warning" not in output
+        assert "Warning" not in output, output
 
 
 def fetch(request, tls):
