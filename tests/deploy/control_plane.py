@@ -130,7 +130,8 @@ class ControlPlane(contextlib.ExitStack):
         with self.installing(namespace, values, *options) as helm:
             output = helm.communicate()[0]
         assert helm.returncode == 0, output
-        assert "Warning" not in output, output
+        # Helm sometimes logs that one when it cancels its own watch of a hook.
+        assert "Warning" not in output.replace("Warning: watch ended with error", ""), output
 
 
 def fetch(request, tls):
