@@ -15,7 +15,7 @@ from kvstore.base.limits import GIB, MIB
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.execution.controller import NEEDS_TARGET, OperatorController
 from kvstore.placement.model.observed import Health, NodeView, ShardView
-from kvstore.placement.model.operators import Operator, Step, StepKind
+from kvstore.placement.model.operators import Kind, Operator, Step, StepKind
 from kvstore.placement.model.safety import has_quorum
 from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.leaders import leader_bounds
@@ -43,7 +43,8 @@ class PaperCluster:
     def __init__(self, rules: Thresholds = RULES) -> None:
         self.view = View(rules)
         self.controller = OperatorController(self.view)
-        self.replica_moves = 0
+        self.replica_moves = 0  # without the next
+        self.regroup_moves = 0
         self.leader_moves = 0
         self.merges = 0
         self.failed = 0
@@ -117,7 +118,8 @@ class PaperCluster:
         if step.kind in NEEDS_TARGET and not self.view.is_up(step.node):
             return  # a leader waits for a learner that cannot catch up
         if step.kind == StepKind.ADD_LEARNER:
-            self.replica_moves += 1
+            self.regroup_moves += operator.plan.kind == Kind.REGROUP
+            self.replica_moves += operator.plan.kind != Kind.REGROUP
             shard = replace(shard, learners=(*shard.learners, step.node))
         elif step.kind == StepKind.TRANSFER:
             self.leader_moves += 1

@@ -75,7 +75,7 @@ def test_bytes_move_within_the_bounds_of_numbers() -> None:
     with_shards(view, *["abc", "bca"] * 10, data_bytes=60 * MIB)
     with_shards(view, *["def", "efd"] * 10, first=100, data_bytes=MIB)
     before = max(view.data_bytes.values())
-    found = plans(view, balance_bytes)
+    found = settle(view, balance_bytes)
     assert found
     assert max(view.data_bytes.values()) < 0.9 * before
     assert all(abs(len(view.replicas[node]) - 20) <= 4 for node in "abcdef"), counts(view)

@@ -11,11 +11,14 @@ Invariant: no replacement gives one host a shard's majority while the cluster ha
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 
 from kvstore.base.health import STALLS
+from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import disk_free_bytes_min
 from kvstore.placement.model.observed import Health, NodeView, ShardView
+from kvstore.placement.model.operators import Kind
 from kvstore.placement.model.shares import Crowding
 from kvstore.placement.model.view import View
 
@@ -103,6 +106,39 @@ def keeps_spread(view: View, shard: ShardView, *, away: str, to: str) -> bool:
     """Whether a move leaves the replicas no more crowded in zones and on hosts than they are."""
     others = _others(view, shard, away)
     return _added_crowding(view.nodes[to], others) <= _added_crowding(view.nodes[away], others)
+
+
+def movable(
+    view: View, shards: Iterable[ShardView], *, away: str, to: str, rank: Callable[[ShardView], tuple[int, ...]]
+) -> Iterator[ShardView]:
+    """Yield the idle shards that could move without worsening the spread: first those that would come closest to a
+    preferred set, and then by `rank`.
+
+    It stops at a shard that is being moved. Continuing with that one later is better than taking another off its set.
+    """
+    costs: dict[tuple[tuple[str, ...], bool], int | None] = {}  # few sets hold many shards
+    ranked = []
+    for shard in shards:
+        placed, plan = view.placed(shard.id).nodes, view.running.get(shard.id)
+        if (key := (placed, shard.id == META_SHARD)) not in costs:
+            costs[key] = _regrouping_cost(view, replace(shard, voters=placed), away, to)
+        if (cost := costs[key]) is not None and (plan is None or plan.kind in (Kind.REPLICAS, Kind.SCATTER)):
+            ranked.append((cost, plan is not None, rank(shard), shard.id))
+    for _, is_moving, _, number in sorted(ranked):
+        if not is_moving:
+            yield view.shards[number]
+        elif number != META_SHARD:
+            return
+
+
+def _regrouping_cost(view: View, shard: ShardView, away: str, to: str) -> int | None:
+    """How much further from a preferred set the move takes the shard, or None if it worsens the spread."""
+    if not keeps_spread(view, shard, away=away, to=to):
+        return None
+    if shard.id == META_SHARD:
+        return 0
+    nodes, preferred = frozenset(shard.voters), view.preferred(len(shard.voters))
+    return preferred.distance(nodes - {away} | {to}) - preferred.distance(nodes)
 
 
 def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -> Crowding:

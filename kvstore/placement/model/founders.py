@@ -11,7 +11,8 @@ from kvstore.placement.model.view import View
 
 
 def choose_founders(view: View, count: int) -> list[str]:
-    """Choose up to `count` nodes in service, spread over zones and hosts, emptiest first. Raises Unavailable.
+    """Choose up to `count` nodes in service, spread over zones and hosts: the emptiest, and the rest of its preferred
+    set. Raises Unavailable.
 
     Rather than give one host the majority, a minority may be nodes that are out of service. A node that is down gets
     its replica from the leader when it returns.
@@ -19,12 +20,13 @@ def choose_founders(view: View, count: int) -> list[str]:
     candidates = [node for node in view.serving() if not (node.disk_full or node.silent)]
     if not candidates:
         raise Unavailable("no node in service has room for a new keyspace")
-    shares = view.shares()
+    shares, preferred = view.shares(), view.preferred(count)
     chosen: list[str] = []
 
     def rank(node: NodeView) -> tuple[object, ...]:
         fullness = len(view.replicas[node.id]) / max(shares.get(node.id, 0.0), 1e-9)
-        return view.crowding((*chosen, node.id)), fullness, len(view.leaders[node.id]), node.id
+        nodes = (*chosen, node.id)
+        return view.crowding(nodes), preferred.distance(frozenset(nodes)), fullness, len(view.leaders[node.id]), node.id
 
     while len(chosen) < count and len(chosen) < len(candidates):
         chosen.append(min((node for node in candidates if node.id not in chosen), key=rank).id)

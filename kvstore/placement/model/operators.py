@@ -54,6 +54,7 @@ class Kind(StrEnum):
     REPLICAS = "balance replicas"
     LEADERS = "balance leaders"
     LOAD = "balance load"
+    REGROUP = "regroup"
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):

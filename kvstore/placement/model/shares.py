@@ -60,6 +60,18 @@ def node_shares(
     return {node: own / total for node, own in replicas.items()}
 
 
+def node_parts(
+    capacities: Mapping[str, int], zones: Mapping[str, str], hosts: Mapping[str, str], count: int
+) -> dict[str, float]:
+    """Return the fraction of the shards with `count` replicas that each node should hold. None exceeds 1."""
+    weights = _weights(capacities)
+    groups: list[tuple[list[str], float]] = [(list(capacities), count)] if capacities else []
+    for labels in (zones, hosts, {}):
+        divided = [(_grouped(nodes, labels), part) for nodes, part in groups]
+        groups = [(by[name], own) for by, part in divided for name, own in _domain_parts(by, weights, part).items()]
+    return {node: part for (node,), part in groups}
+
+
 def _grouped(nodes: Iterable[str], labels: Mapping[str, str]) -> dict[str, list[str]]:
     groups: dict[str, list[str]] = {}
     for node in nodes:

@@ -4,7 +4,7 @@
 what changed rather than on shards times nodes. Counts treat running plans as completed (`begin`, `end`), so schedulers
 never correct the same imbalance twice.
 
-Invariant: each node's `replicas`, `leaders`, `data_bytes` and `load` agree with the placements of all shards.
+Invariant: each node's `replicas`, `leaders`, `data_bytes` and `load`, and `sets`, agree with the shards' placements.
 Invariant: a shard has at most one running plan.
 Invariant: a merge source is in `running` and its target in `merge_targets`; balancing skips both.
 Invariant: `unhealthy` holds exactly the shards with missing, surplus or out-of-service replicas; `crowded` those that
@@ -18,11 +18,13 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from kvstore.base.ids import META_SHARD
+from kvstore.base.limits import GIB
 from kvstore.meta.settings import AUTOMATIC_SPLIT_BYTES_MAX, DEFAULTS, MERGE_DIVISOR, Thresholds, meta_voters
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan
 from kvstore.placement.model.ranges import Ranges
-from kvstore.placement.model.shares import Crowding, least_crowding, node_shares, pairs
+from kvstore.placement.model.replica_sets import Nodes, ReplicaSets, choose_sets
+from kvstore.placement.model.shares import Crowding, least_crowding, node_parts, node_shares, pairs
 
 SCATTER_SECONDS = 60.0  # a scatter ends after this long without an operator
 KEPT_SECONDS = 300.0  # how long balancing leaves scattered or kept shards in place
@@ -47,6 +49,7 @@ class View:
         self.running: dict[int, Plan] = {}  # by shard
         self.replicas: dict[str, dict[int, None]] = {}  # node -> shards; a dict keeps the order deterministic
         self.leaders: dict[str, dict[int, None]] = {}
+        self.sets: dict[Nodes, dict[int, None]] = {}  # the data shards on each set of nodes that has any
         self.data_bytes: Counter[str] = Counter()
         self.load: Counter[str] = Counter()
         self.keyspace_shards: Counter[int] = Counter()
@@ -77,6 +80,8 @@ class View:
         self._host_limits: dict[int, int] = {}  # cache of host_limit, by replica count
         self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
         self._shares_until = 0.0  # the cache also expires when a down node becomes lost
+        self._preferred: dict[int, ReplicaSets] = {}  # by replica count; kept while `_staying` is unchanged
+        self._staying: dict[str, tuple[str, str, int]] = {}  # the zone, host and GiB of each node with a share
         self.homes = 0  # nodes that may keep a replica
         self._meta_wanted = 1
 
@@ -250,7 +255,21 @@ class View:
             zones = {node.id: node.zone for node in staying}
             hosts = {node.id: node.host or node.id for node in staying}
             self._shares = node_shares(capacities, zones, self.sizes, hosts)
+            outline = {node: (zones[node], hosts[node], size // GIB) for node, size in capacities.items()}
+            if outline != self._staying:
+                self._staying, self._preferred = outline, {}
         return self._shares
+
+    def preferred(self, count: int) -> ReplicaSets:
+        """The sets of nodes on which shards with `count` replicas should live. They change only with the nodes."""
+        staying = self.shares()
+        if count not in self._preferred:
+            zones = {node: self._staying[node][0] for node in staying}
+            hosts = {node: self._staying[node][1] for node in staying}
+            parts = node_parts({node: self.nodes[node].capacity_bytes for node in staying}, zones, hosts, count)
+            held = {nodes: len(shards) for nodes, shards in self.sets.items() if len(nodes) == count}
+            self._preferred[count] = choose_sets(parts, {node: (zones[node], hosts[node]) for node in staying}, held)
+        return self._preferred[count]
 
     # -- updates -----------------------------------------------------------------------------------------------------
 
@@ -391,6 +410,14 @@ class View:
             else:
                 del index[shard]
             self.data_bytes[node] += sign * known.data_bytes
+        if placement.nodes and shard != META_SHARD:
+            nodes = frozenset(placement.nodes)
+            if sign > 0:
+                self.sets.setdefault(nodes, {})[shard] = None
+            elif len(self.sets[nodes]) > 1:
+                del self.sets[nodes][shard]
+            else:
+                del self.sets[nodes]
         if placement.leader is not None:
             index = self.leaders.setdefault(placement.leader, {})
             if sign > 0:

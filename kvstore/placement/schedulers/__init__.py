@@ -12,6 +12,7 @@ accounts for the previous ones. It stops when there is nothing to do or a concur
     replicas    balances replica counts, then bytes
     leaders     balances leader counts
     load        separates hot shards
+    regroup     moves shards onto few sets of nodes
 
 Invariant: schedulers run in this order, and none makes a move that an earlier one would undo, so placement converges.
 """
@@ -26,6 +27,7 @@ from kvstore.placement.schedulers.drain import drain, make_room
 from kvstore.placement.schedulers.leaders import balance_leaders
 from kvstore.placement.schedulers.load import balance_load
 from kvstore.placement.schedulers.merge import merge
+from kvstore.placement.schedulers.regroup import regroup
 from kvstore.placement.schedulers.repair import repair
 from kvstore.placement.schedulers.replicas import balance_bytes, balance_replicas
 from kvstore.placement.schedulers.scatter import scatter
@@ -36,7 +38,7 @@ Scheduler = Callable[[View], Iterator[Plan]]
 
 ESSENTIAL: tuple[Scheduler, ...] = (repair, drain, make_room, spread, split, scatter)
 """Always enabled."""
-BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load)
+BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load, regroup)
 """Enabled by the `rebalance` setting."""
 
 

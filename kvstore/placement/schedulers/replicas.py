@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
-from kvstore.placement.model.filters import can_send, keeps_spread, veto
+from kvstore.placement.model.filters import can_send, movable, veto
 from kvstore.placement.model.moves import replace
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
@@ -133,27 +133,26 @@ def _move(
     bytes_min: float = 0.0,
     bytes_max: float = float("inf"),
 ) -> Plan | None:
-    """Move one replica from `away` to `to`, preferring a size near `best_bytes`, then a follower."""
+    """Move one replica from `away` to `to`, preferring few replica sets, a size near `best_bytes`, and a follower."""
     if view.receiving[to] >= view.thresholds.receiving_max:
         return None
     there = view.replicas[to]
 
-    def rank(shard: ShardView) -> tuple[int, bool, int]:
-        return int(abs(shard.data_bytes - best_bytes) / SIZE_STEP), shard.leader == away, shard.id
+    def rank(shard: ShardView) -> tuple[int, bool]:
+        return int(abs(shard.data_bytes - best_bytes) / SIZE_STEP), shard.leader == away
 
     candidates = [
         known
         for shard in view.replicas[away]
         if shard not in there and bytes_min <= (known := view.shards[shard]).data_bytes < bytes_max
     ]
-    candidates.sort(key=rank)
     tried = 0
-    for shard in candidates:
+    for shard in movable(view, candidates, away=away, to=to, rank=rank):
         if not view.may_balance(shard.id) or not can_send(view, shard):
             continue
         if shard.id == META_SHARD and shard.leader == away:
             continue  # moving the meta leader would discard the driver's view
-        if keeps_spread(view, shard, away=away, to=to) and veto(view, shard, view.nodes[to]) is None:
+        if veto(view, shard, view.nodes[to]) is None:
             return replace(view, shard, away=away, to=to, kind=Kind.REPLICAS, reason=reason)
         tried += 1
         if tried == SHARDS_MAX:

@@ -10,9 +10,11 @@ Invariant: the meta group is never scattered.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
 
 from kvstore.base.ids import META_SHARD
-from kvstore.placement.model.filters import can_send, keeps_spread, veto
+from kvstore.placement.model.filters import can_send, movable, veto
 from kvstore.placement.model.moves import replace, transfer
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
@@ -52,21 +54,25 @@ def _next_move(view: View, held: Held, size: int) -> Plan | None:
     for source, target in _pairs(excess, gap=1.0):
         if view.receiving[target] >= view.thresholds.receiving_max:
             continue
-        candidates = [shard for shard in held[source] if shard not in held[target]]
-        candidates.sort(key=lambda shard: (view.shards[shard].leader == source, shard))
-        for shard in candidates[:SHARDS_MAX]:
+        candidates = [view.shards[shard] for shard in held[source] if shard not in held[target]]
+        ranked = movable(view, candidates, away=source, to=target, rank=partial(_is_led_by, source))
+        for shard in islice(ranked, SHARDS_MAX):
             counts = f"{len(held[source])} and {len(held[target])} of {size} shards"
             reason = f"scatter: {view.name(source)} and {view.name(target)} have {counts}"
-            plan = _move(view, view.shards[shard], source, target, reason)
+            plan = _move(view, shard, source, target, reason)
             if plan is not None:
                 return plan
     return None
 
 
+def _is_led_by(node: str, shard: ShardView) -> tuple[bool]:
+    return (shard.leader == node,)
+
+
 def _move(view: View, shard: ShardView, away: str, to: str, reason: str) -> Plan | None:
     if not view.is_stable(shard.id) or away not in shard.voters or not can_send(view, shard):
         return None
-    if not keeps_spread(view, shard, away=away, to=to) or veto(view, shard, view.nodes[to]) is not None:
+    if veto(view, shard, view.nodes[to]) is not None:
         return None
     plan = replace(view, shard, away=away, to=to, kind=Kind.SCATTER, reason=reason)
     return plan if danger(view, shard, plan) is None else None
