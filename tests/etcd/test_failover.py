@@ -1,4 +1,4 @@
-"""Transactions and watches through the etcd API stay exact when the keyspace's leader dies."""
+"""Transactions and watches through the etcd API stay exact when the keyspace's leader dies, and Status goes on."""
 
 import contextlib
 import http.client
@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvstore.api.etcd.rpc import Status
+from kvstore.testing.polling import eventually
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.servers import EtcdCluster
 
@@ -90,3 +91,15 @@ def test_increments_and_a_watch_are_exact_across_a_leader_kill():
     known = {value: revision for value, revision in outcomes.items() if revision is not None}
     assert {value: applied.get(value, 0) for value in known} == known
     assert 0 in known.values(), "the writers never conflicted"
+
+
+@pytest.mark.slow
+def test_status_reports_the_members_own_figures_without_a_leader():
+    with EtcdCluster() as cluster, GrpcClient(cluster.etcd_address("n1")) as client:
+        revision = client.call("Put", key=KEY, value=b"0").header.revision
+        client.call("Put", key=b"later")  # its append tells n1 that the first is committed
+        cluster.kill("n2")
+        cluster.kill("n3")
+        after = eventually(lambda: not (status := client.call("Status")).leader and status)
+    assert after.header.revision >= revision and after.dbSize > 0
+    assert after.raftIndex >= revision and list(after.errors) == ["etcdserver: no leader"]

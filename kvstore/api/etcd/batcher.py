@@ -312,7 +312,7 @@ class Batcher:
         if mode is _LINEARIZABLE:
             return (await call.service.query(call.keyspace, operations, timeout_ms=timeout_ms))[0]
         if mode is _SERIALIZABLE:
-            return await _read_serializable(call, operations, timeout_ms)
+            return await read_serializable(call, operations, timeout_ms)
         session, low = self._take_session(operations)
         try:
             return await call.service.execute(
@@ -340,7 +340,7 @@ def _fail_all(batch: _Batch, error: Exception) -> None:
         request.fail(error)
 
 
-async def _read_serializable(call: Call, operations: list[ReadOperation], timeout_ms: int) -> list[Result]:
+async def read_serializable(call: Call, operations: list[ReadOperation], timeout_ms: int) -> list[Result]:
     """Prefers the leader: etcd's clients expect to read what they wrote through this node, whose replica may lag."""
     query = call.service.query
     if call.has_leader():

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.alarms import Alarms
+from kvstore.api.etcd.batcher import read_serializable
 from kvstore.api.etcd.directory import RAFT_TERM, Directory
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.operations import Failure
@@ -61,15 +62,14 @@ class Maintenance:
         return response
 
     async def _status(self, call: Call, _: Message) -> Message:
-        response = pb.StatusResponse(header=call.header(0), version=SERVER_VERSION, raftTerm=RAFT_TERM)
-        if call.has_leader():
-            (result,), _, _ = await call.service.query(call.keyspace, [Describe(0)], timeout_ms=call.timeout_ms)
-            if isinstance(result, Failure):
-                raise errors.rpc_error(result)
-            assert isinstance(result, Described)
-            response.header.revision = result.revision
-            response.dbSize = response.dbSizeInUse = result.data_bytes + result.history_bytes
-            response.raftIndex = response.raftAppliedIndex = result.applied_index
+        """Without a leader, the figures are those of this node's replica, or else of another."""
+        (now,) = await read_serializable(call, [Describe(0)], call.timeout_ms)
+        if isinstance(now, Failure):
+            raise errors.rpc_error(now)
+        assert isinstance(now, Described)
+        response = pb.StatusResponse(header=call.header(now.revision), version=SERVER_VERSION, raftTerm=RAFT_TERM)
+        response.dbSize = response.dbSizeInUse = now.data_bytes + now.history_bytes
+        response.raftIndex = response.raftAppliedIndex = now.applied_index
         if leader := self._directory.get(call.keyspace).leader():
             response.leader = self._directory.member_id(leader)
         else:
