@@ -19,6 +19,7 @@ from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import (
+    RULES_0_5,
     RULES_NEWEST,
     RULES_SINCE,
     Activate,
@@ -26,6 +27,7 @@ from kvstore.state.maintenance import (
     Configure,
     CorrectTime,
     DeleteMore,
+    DeleteMoreWatched,
     Expire,
     ExpireLeases,
     Step,
@@ -67,7 +69,7 @@ class Maintainer:
             deadline_ms=0,  # not enforced
             write=DecodedWrite(command, []),
             operations=timers,
-            cost=ENTRY_OPERATIONS_MAX if kind is DeleteMore else timers,  # which gives it an entry of its own
+            cost=ENTRY_OPERATIONS_MAX if isinstance(step, DeleteMore) else timers,  # for an entry of its own
             lane=FINISHING,
             bytes=len(command.operations) + 64,
             arrived_ms=self._environment.clock.boot_ms(),
@@ -81,8 +83,10 @@ class Maintainer:
         One at a time: the event loop serves other shards while a step commits.
         """
         bytes_max = DELETE_MEMTABLE_PART * self._environment.memory.table_bytes_max
-        if not self.pending(DeleteMore) and self._environment.state_store.table_bytes <= bytes_max:
-            self.stage(state, DeleteMore())
+        is_pending = self.pending(DeleteMore) or self.pending(DeleteMoreWatched)
+        if not is_pending and self._environment.state_store.table_bytes <= bytes_max:
+            is_watched = state.observer is not None and state.rules >= RULES_0_5  # every watching node polls the leader
+            self.stage(state, DeleteMoreWatched() if is_watched else DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard, or update its settings or time, if needed. Return whether that staged a step."""

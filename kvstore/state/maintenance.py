@@ -61,6 +61,11 @@ class DeleteMore(msgspec.Struct, array_like=True, tag=21, frozen=True, forbid_un
     """Continues the large delete in progress, if there is one (large_delete.py)."""
 
 
+class DeleteMoreWatched(DeleteMore, tag=24, frozen=True):
+    """A DeleteMore from a leader whose shard is being watched. If it completes the delete, it pins the revision, so
+    that a compaction cannot take it from the watches that have yet to read it. Needs RULES_0_5."""
+
+
 class CorrectTime(msgspec.Struct, array_like=True, tag=22, frozen=True, forbid_unknown_fields=True):
     """Adopts the corrections of the store's time, unless the shard has them, and skips to the corrected time.
 
@@ -85,4 +90,7 @@ class TrimResults(msgspec.Struct, array_like=True, tag=23, frozen=True, forbid_u
 
 NEVER_CORRECTED = CorrectTime(Corrections(), 0)
 
-Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore | CorrectTime | TrimResults
+Step = (
+    Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases | DeleteMore | DeleteMoreWatched | CorrectTime
+    | TrimResults
+)  # fmt: skip

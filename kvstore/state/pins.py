@@ -82,6 +82,13 @@ def postponed(pins: Pins, stamp: int, pause_ms: int) -> Pins:
     return tuple(replace(pin, until=pin.until + pause_ms) if pin.until > stamp else pin for pin in pins)
 
 
+def for_watches(pins: Pins, *, after: int, stamp: int, ttl_ms: int) -> Pins:
+    """Keep an etcd keyspace's changes after a revision. The calls of one period share a pin, so there are few."""
+    name = (stamp // ttl_ms).to_bytes(PIN_ID_BYTES) + PAST
+    after = min([after, *(pin.revision for pin in pins if pin.id == name)])
+    return (*[pin for pin in pins if pin.id != name], Pin(name, b"", b"", after, stamp + ttl_ms))
+
+
 def is_pinned(pins: Pins, start: bytes, end: bytes, revision: int) -> bool:
     """Whether the range has been pinned ever since the revision. Only then do its changes record lifetimes."""
     return not _gaps((pin for pin in pins if pin.revision <= revision and pin.id[PIN_ID_BYTES:] != PAST), start, end)

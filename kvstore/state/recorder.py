@@ -23,7 +23,7 @@ from kvstore.operations.traits import Access
 from kvstore.state import change_limits, change_log, pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
-from kvstore.state.history import History, Renumbered
+from kvstore.state.history import GRACE_MS, History, Renumbered
 from kvstore.state.maintenance import RULES_0_4, RULES_0_5, Activate, Compact, Configure
 from kvstore.state.reader import NOT_ACTIVATED
 
@@ -161,7 +161,7 @@ class Recorder:
         if settings is not None and settings.etcd:
             self._executor.raise_revision(1)  # that of an empty etcd
 
-    def add_divided(self, size: int, renumbered: Renumbered | None) -> None:
+    def add_divided(self, size: int, renumbered: Renumbered | None, *, is_watched: bool) -> None:
         """Add the current revision, which a large delete has stored in `size` bytes, or not at all.
 
         Call between `end_changes` and `begin_changes`. The observer has to read the revision from the history.
@@ -170,6 +170,9 @@ class Recorder:
         shard, settings, revision, stamp = executor.descriptor, executor.settings, executor.revision, executor.stamp
         assert settings is not None
         if size:
+            if is_watched and settings.retains:
+                kept = pins.for_watches(history.pins, after=revision - 1, stamp=stamp, ttl_ms=GRACE_MS)
+                history = msgspec.structs.replace(history, pins=kept)
             if renumbered is not None:
                 history = msgspec.structs.replace(history, renumbered=(*history.renumbered, renumbered))
             self.history = history.extended(

@@ -53,6 +53,7 @@ from kvstore.state.maintenance import (
     Configure,
     CorrectTime,
     DeleteMore,
+    DeleteMoreWatched,
     Expire,
     ExpireLeases,
     TrimResults,
@@ -341,7 +342,7 @@ class ShardState:
                 if self.deletion is not None and isinstance(step, Compact) and 0 < step.keep_bytes < self.deletion.size:
                     self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
             elif isinstance(step, DeleteMore):
-                self._delete_more()
+                self._delete_more(is_watched=isinstance(step, DeleteMoreWatched))
             elif isinstance(step, TrimResults):
                 self._sessions.trim(step)
             elif isinstance(step, CorrectTime):
@@ -359,14 +360,14 @@ class ShardState:
                 assert step.plane == timers.plane
                 timers.checkpoint(step.upto, step.elapsed)
 
-    def _delete_more(self) -> None:
+    def _delete_more(self, *, is_watched: bool) -> None:
         executor, recorder = self._executor, self._recorder
         if executor.deletion is None:
             return
         recorder.end_changes()
         executor.deletion = deletion = large_delete.advance(executor, executor.deletion)
         if not deletion.sweeps and not deletion.intents:
-            recorder.add_divided(*large_delete.finish(executor, self._sessions, deletion))
+            recorder.add_divided(*large_delete.finish(executor, self._sessions, deletion), is_watched=is_watched)
             executor.raise_revision(deletion.raise_to)
         recorder.begin_changes()
 

@@ -42,7 +42,7 @@ from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.deletion import Caller, Concurrent, Deletion, Sweep
 from kvstore.state.history import History, Renumbered, Settings
-from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, Expire, TrimResults
+from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, DeleteMoreWatched, Expire, TrimResults
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
@@ -285,6 +285,7 @@ def test_a_large_delete() -> None:
     assert encode(deletion.stored()) == blob
     assert msgspec.msgpack.decode(blob, type=Deletion) == deletion
     assert bytes(Maintain.of(1, [DeleteMore()]).operations).hex() == "919115"
+    assert bytes(Maintain.of(1, [DeleteMoreWatched()]).operations).hex() == "919118"
     concurrent = msgspec.structs.replace(deletion, concurrent=Concurrent((b"e",)))
     blob = b"\x9d" + blob[1:] + bytes.fromhex("9191c40165")
     assert (encode(concurrent.stored()), msgspec.msgpack.decode(blob, type=Deletion)) == (blob, concurrent)
