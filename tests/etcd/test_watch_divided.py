@@ -10,6 +10,7 @@ from kvstore.operations import Put
 from kvstore.operations.etcd import CompactTo, NestedTxn, Remove
 from kvstore.service.watch.source import Source
 from kvstore.state import history_reads, large_delete, nested
+from kvstore.state.history import GRACE_MS
 from tests.etcd.test_watch_simulated import Client, _expose_services, create_keyspace  # noqa: F401
 from tests.service.test_watch import run
 
@@ -125,6 +126,7 @@ def test_nothing_comes_between_fragments(compact):
         await client.create(b"n", b"", watch_id=3)
         if compact:
             await client.write(CompactTo(0, revision + 1))
+            await asyncio.sleep(GRACE_MS / 1_000 + 5)
         for _ in range(12):
             client.room.set()
             await asyncio.sleep(0.2)
@@ -137,6 +139,55 @@ def test_nothing_comes_between_fragments(compact):
             assert keys_of(sent[: last + 1]) == KEYS
         assert {one.watch_id for one in sent[last + 1 :]} >= {-1, 2, 3}
         assert keys_of(with_events(client, 2)) == [b"m"]
+
+    run(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("watched", [False, True])
+def test_a_compaction_keeps_the_revision_for_a_while_if_watches_are_open(watched):
+    async def scenario(world):
+        replicas = await create_keyspace(world)
+        clients = [Client(world, name) for name in world.cluster.names]  # one has no replica
+        writer = clients[0]
+        await fill(writer)
+        for client in clients if watched else ():
+            await client.create(watch_id=1, prev_kv=True)
+            await client.create(watch_id=2, fragment=True)
+            await client.create(b"m", b"", watch_id=3)
+        revision = (await writer.write(NestedTxn(0, [], [Remove(b"k", b"l")]))).revision
+        await asyncio.gather(writer.write(Put(0, b"m", b"")), writer.write(CompactTo(0, revision + 1)))
+        await asyncio.sleep(2)
+
+        def floors():
+            return {one.state.history.floors[0][1] for one in replicas().values()}
+
+        assert floors() == {revision - watched}
+        for client in clients if watched else ():
+            assert [keys_of(with_events(client, one)) for one in (1, 2, 3)] == [[*KEYS, b"m"]] * 2 + [[b"m"]]
+        assert (await writer.create(watch_id=4, start_revision=revision)).compact_revision == revision + 1
+        await asyncio.sleep(GRACE_MS / 1_000 + 5)
+        assert floors() == {revision}
+
+    run(scenario, nodes=4)
+
+
+def test_a_replay_reports_the_current_revision_in_every_header():
+    async def scenario(world):
+        await create_keyspace(world)
+        client = Stalling(world, "n1")
+        await fill(client)
+        await delete(client)
+        created = await client.write(Put(0, b"~", b""))
+        await client.create(start_revision=2, prev_kv=True, fragment=True)
+        await asyncio.sleep(0.5)
+        early = len(client.responses)
+        assert {one.header.revision for one in client.responses} == {created}
+        later = await client.write(Put(0, b"~", b""))
+        for _ in range(12):
+            await asyncio.sleep(0.2)
+            client.room.set()
+        assert keys_of(client.responses)[-len(KEYS) :] == KEYS
+        assert client.responses[early:] and client.responses[-1].header.revision == later
 
     run(scenario, nodes=1)
 

@@ -55,14 +55,16 @@ class Client:
         return await self.batcher.write(self.call, operation)
 
     def revisions(self, watch_id=0):
-        """Of the watch's events. Also checks that a client could have resumed from any header."""
-        found, reported = [], 0
+        """Of the watch's events. Also checks that a client could have resumed after any response: from its last event,
+        or without events from its header."""
+        found, reported, resume_after = [], 0, 0
         for response in self.responses:
             if response.watch_id in (watch_id, -1) and not response.created:
                 new = [event.kv.mod_revision for event in response.events]
                 assert reported <= response.header.revision
-                assert all(reported < revision <= response.header.revision for revision in new)
+                assert all(resume_after < revision <= response.header.revision for revision in new)
                 found, reported = found + new, response.header.revision
+                resume_after = new[-1] if new else reported
         return found
 
 

@@ -292,6 +292,7 @@ class WatchStream:
 
     def _send_events(self, watch: EtcdWatch, revision: int, events: list[bytes], *, more: bool) -> None:
         if self._is_open(watch) and not self._failed.done():
+            revision = max(revision, watch.current)
             self._revision = max(self._revision, revision)
             head = pb.WatchResponse(header=self._call.header(revision), watch_id=watch.id, fragment=more)
             self._stream.send(Composed(head, "events", events))

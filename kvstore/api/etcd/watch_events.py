@@ -1,7 +1,7 @@
 """Turns the frames of service/watch into etcd's events.
 
 Invariant: a revision's events are in one response, or in consecutive fragments, in the order of their writes.
-Invariant: a response's revision is at least that of its last event, and below that of the next revision with events.
+Invariant: a response's revision is at least that of its last event. For a live watch, it is below the next event's.
 """
 
 from __future__ import annotations

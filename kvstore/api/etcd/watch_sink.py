@@ -19,6 +19,7 @@ from kvstore.api.etcd.watch_events import Frames, Options
 from kvstore.base.errors import KVError
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.position import Position
 from kvstore.service.watch.watcher import RevisionWatch, Watcher
 
 QUIET_SECONDS = 4.0  # `progress_notify` passes on the hub's periodic report if nothing was sent for this long
@@ -43,7 +44,8 @@ class EtcdWatch:
     """Implements `watcher.Sink`."""
 
     __slots__ = (
-        "_created", "_notify", "_options", "_owner", "_reached", "_sent_at", "_watcher", "end", "first", "id", "start",
+        "_created", "_current", "_latest", "_notify", "_options", "_owner", "_reached", "_sent_at", "_watcher", "end",
+        "first", "id", "start",
     )  # fmt: skip
 
     def __init__(self, owner: Owner, request: Message) -> None:
@@ -57,7 +59,8 @@ class EtcdWatch:
         self._notify: bool = request.progress_notify
         self._owner = owner
         self._watcher: Watcher | None = None
-        self._created = self._reached = 0
+        self._latest: Position | None = None
+        self._created = self._current = self._reached = 0
         self._sent_at = asyncio.get_running_loop().time()
 
     @property
@@ -66,6 +69,13 @@ class EtcdWatch:
         if self._watcher is not None and self._watcher.frontier is not None:
             self._reached = max(self._reached, self._watcher.frontier.at(self.start))
         return self._reached
+
+    @property
+    def current(self) -> int:
+        """The keyspace's revision as far as this node knows. As in etcd, the headers of a replay report it."""
+        if self._latest is not None:  # a feed forgets its position when its last watcher leaves
+            self._current = max(self._current, self._latest.at(self.start))
+        return max(self._current, self._created)
 
     def begin(self, revision: int, compacted: int = 0) -> None:
         """Set the position, given the keyspace's current revision and that of its last compaction."""
@@ -110,13 +120,16 @@ class EtcdWatch:
 
     def on_open(self, watch: int, token: str) -> None:
         """The `created` response does not wait for this, because `begin` fixed the position."""
+        if self._watcher is not None:
+            self._latest = self._watcher.latest
 
     def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None:
         frame = self._owner.frames.decode(deltas)
+        current = self.current if self._watcher is None or self._watcher.frontier is None else 0
         for revision, shared, events in frame.responses(max(self.first, self._reached + 1), self._options):
             response = pb.WatchResponse()
             response.CopyFrom(shared)
-            self._send(response, revision, events)
+            self._send(response, max(revision, current), events)
         self._reached = max(self._reached, frame.revision)
         if 0 < self._options.compacted <= self._reached:
             self._options = self._options._replace(compacted=0)  # watches with equal options share responses

@@ -63,7 +63,7 @@ class KeyspaceWatches:
             self._source.tail.observe(self._source.route(b"").id)
             self.feed.begin(b"", b"", request.current)
             self.followers.follow(b"", b"")
-            watcher.expect = self.followers.expect
+            watcher.expect, watcher.latest = self.followers.expect, self.feed.frontier
             watcher.position.advance(request.start, request.end, request.after)
         else:
             await self._find_position(watcher, seconds)

@@ -57,7 +57,7 @@ class Sink(Protocol):
 class Watcher:
     __slots__ = (
         "_buffers", "caller", "closed", "credit", "cursor", "expect", "frontier", "held", "on_close", "on_ready",
-        "position", "request", "sink", "size", "wakes_task", "weight",
+        "latest", "position", "request", "sink", "size", "wakes_task", "weight",
     )  # fmt: skip
 
     def __init__(
@@ -75,6 +75,7 @@ class Watcher:
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
         self.frontier: Position | None = None  # what its feed has sent, while it is live
         self.expect: Callable[[int], None] | None = None  # `Followers.expect`, once a RevisionWatch is open
+        self.latest: Position | None = None  # its feed's frontier, likewise
         self.cursor = b""  # where catching up continues, so that shards take turns
         self.closed = False
         self.on_close = on_close
