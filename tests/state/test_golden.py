@@ -42,7 +42,16 @@ from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.deletion import Caller, Concurrent, Deletion, Sweep
 from kvstore.state.history import History, Renumbered, Settings
-from kvstore.state.maintenance import Checkpoint, Compact, Configure, CorrectTime, DeleteMore, DeleteMoreWatched, Expire, TrimResults
+from kvstore.state.maintenance import (
+    Checkpoint,
+    Compact,
+    Configure,
+    CorrectTime,
+    DeleteMore,
+    DeleteMoreWatched,
+    Expire,
+    TrimResults,
+)
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta

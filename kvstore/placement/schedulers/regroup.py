@@ -81,15 +81,14 @@ class _Search:
             changes = (sizes[move.away], -size), (sizes[move.to], size)
             return all(abs(one.excess + change) <= max(one.tolerance, abs(one.excess)) for one, change in changes)
 
-        options: list[tuple[tuple[float, bool], list[_Move]]] = []
+        exchanges: list[list[_Move]] = []
         for move in moves:
             if in_bounds(counts, away=move.away, to=move.to) and keeps_bytes(move, shard.data_bytes):
                 return [move]
-            for back in self._returns(move):
-                if keeps_bytes(move, shard.data_bytes - back.shard.data_bytes):
-                    # Within a keyspace, an exchange keeps what a scatter has achieved.
-                    options.append(((self._gain(back), back.shard.keyspace == shard.keyspace), [move, back]))
-        return max(options, key=lambda one: one[0])[1] if options else []
+            backs = self._returns(move)
+            exchanges += [[move, one] for one in backs if keeps_bytes(move, shard.data_bytes - one.shard.data_bytes)]
+        # Within a keyspace, an exchange keeps what a scatter has achieved.
+        return max(exchanges, key=lambda two: (self._gain(two[1]), two[1].shard.keyspace == shard.keyspace), default=[])
 
     def _approaches(self, shard: ShardView) -> list[_Move]:
         nodes, kept = frozenset(shard.voters), self._kept(shard)
