@@ -5,11 +5,11 @@ import json
 import random
 
 import pytest
+from msgspec.structs import asdict
 
 from kvstore.api.etcd import errors, ordering
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed
-from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.rpc import Status
 from kvstore.api.etcd.transport import gateway, gateway_json, http2
 from kvstore.api.etcd.transport import grpc_wire as wire
@@ -40,7 +40,7 @@ def test_keys_are_serialized_exactly_as_protobuf_does():
         for _ in range(2_000)
     ]
     for kind, field in ((pb.RangeResponse, "kvs"), (pb.DeleteRangeResponse, "prev_kvs")):
-        assert ordering.serialize(items, kind, field) == kind(**{field: map(key_value, items)}).SerializeToString()
+        assert ordering.serialize(items, kind, field) == kind(**{field: map(asdict, items)}).SerializeToString()
 
 
 def test_a_composed_response_equals_the_whole_one_in_both_encodings():

@@ -8,9 +8,9 @@ from functools import partial
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
-from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.lock import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
+from kvstore.api.etcd.ordering import add_to
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError, ShareExceeded
 from kvstore.base.memory import UNMETERED_BYTES
@@ -73,7 +73,7 @@ async def _leader(batcher: Batcher, call: Call, request: Message) -> Message:
     leader, revision = await LockQueue(batcher, call, request.name).head()
     if leader is None:
         raise NO_LEADER()
-    return pb.LeaderResponse(header=call.header(revision), kv=key_value(leader))
+    return add_to(pb.LeaderResponse(header=call.header(revision)), "kv", [leader])
 
 
 async def _observe(batcher: Batcher, call: Call, stream: Stream) -> None:
@@ -133,5 +133,5 @@ class _Observer:
             if len(leader.value) > size_max:
                 return revision, len(leader.value)
             self.key, self._proclaimed = leader.key, leader.mod_revision
-            self._stream.send(pb.LeaderResponse(header=self._call.header(revision), kv=key_value(leader)))
+            self._stream.send(add_to(pb.LeaderResponse(header=self._call.header(revision)), "kv", [leader]))
         return revision, 0

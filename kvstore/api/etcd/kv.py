@@ -17,7 +17,6 @@ from kvstore.api.etcd import deletes, errors, kv_requests, ordering, range_strea
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
-from kvstore.api.etcd.convert import add_key_values, key_value
 from kvstore.api.etcd.ranges import RESTARTS_MAX, Budget, Listed, RangeReader
 from kvstore.api.etcd.rpc import Call, Direct, Message, Method, RpcError, Stream
 from kvstore.api.etcd.single_keys import SingleKeys
@@ -193,7 +192,7 @@ class _KvService:
             if previous and id(step.operation) in previous:
                 step.keys.extend(previous[id(step.operation)])
             elif len(items) == len(steps) == 1:
-                add_key_values(getattr(part, field), items)
+                ordering.add_to(part, field, items)
             elif items:
                 slices = slices or call.slices().holding(result_weight(done))
                 step.keys.extend(await _serialize(part, field, items, slices))
@@ -246,7 +245,7 @@ def _fill_step(step: _Executed) -> tuple[Message, str, list[KeyValue]]:
     """Fill in a step's response, except for its list of keys. Return it, that field's name and those keys."""
     result = step.result
     if isinstance(step.operation, Update):
-        _fill_put(step.response.response_put, result)
+        ordering.add_to(step.response.response_put, "prev_kv", result.previous)
         return step.response.response_put, "", []
     if isinstance(step.operation, Remove):
         step.response.response_delete_range.deleted = result.count
@@ -282,13 +281,8 @@ def _compose(response: Message, steps: Iterator[_Executed]) -> Composed:
     return Composed(pb.TxnResponse(header=response.header, succeeded=response.succeeded), "responses", operations)
 
 
-def _fill_put(response: Message, changed: Changed) -> None:
-    if changed.previous:
-        response.prev_kv.CopyFrom(key_value(changed.previous[0]))
-
-
 def _remove_response(call: Call, done: NestedDone) -> Message:
     assert isinstance(done.results[0], Changed)
     response = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=done.results[0].count)
-    add_key_values(response.prev_kvs, done.results[0].previous)
+    ordering.add_to(response, "prev_kvs", done.results[0].previous)
     return response

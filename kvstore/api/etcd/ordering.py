@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import field_tag, varint
-from kvstore.api.etcd.convert import encode_key_value
+from kvstore.api.etcd.convert import fill_key_value
 from kvstore.api.etcd.rpc import Message
 from kvstore.base.limits import KIB
 from kvstore.base.long_work import Slices
@@ -29,6 +29,7 @@ PIECE_BYTES = 256 * KIB
 _LOW_BITS = 14  # two bytes of a varint
 _TABLE = 1 << _LOW_BITS
 _LOW_MASK = _TABLE - 1
+_tag_of_kind = cache(field_tag)
 
 
 def size_of(items: Sequence[KeyValue]) -> int:
@@ -43,8 +44,8 @@ def _varints() -> tuple[list[bytes], list[bytes], list[bytes]]:
 
 
 def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field: str = "kvs") -> bytes:
-    """One of the parts of a Composed. The usual record is written from tables, without a call for each number."""
-    tag, (short, low, high), join = field_tag(kind, field), _varints(), b"".join
+    """A `kind` with only this field. The usual record is written from tables, without a call for each number."""
+    tag, (short, low, high), join = _tag_of_kind(kind, field), _varints(), b"".join
     output: list[bytes] = []
     for item in items:
         key, value, created, modified = item.key, item.value, item.create_revision, item.mod_revision
@@ -65,9 +66,17 @@ def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field
             else:
                 output += (tag, short[len(head) + size], head, value)
         except IndexError:  # a number is beyond the tables
-            data = encode_key_value(item)
+            fill_key_value(message := pb.KeyValue(), key, item, item.lease)
+            data = message.SerializeToString()
             output += (tag, varint(len(data)), data)
     return join(output)
+
+
+def add_to(message: Message, field: str, items: Sequence[KeyValue]) -> Message:
+    """Set or extend a field of the message, and return the message."""
+    if items:
+        message.MergeFromString(serialize(items, type(message), field))
+    return message
 
 
 def in_pieces(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:

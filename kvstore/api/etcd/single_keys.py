@@ -8,9 +8,10 @@ from __future__ import annotations
 from functools import lru_cache, partial
 
 from kvstore.api.etcd import kv_requests
+from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import varint
-from kvstore.api.etcd.convert import encode_key_value
+from kvstore.api.etcd.ordering import serialize
 from kvstore.api.etcd.rpc import Call, Message, Receiver
 from kvstore.operations import Put
 from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Range, Ranged, Remove, Update
@@ -56,17 +57,11 @@ def _header(origin: bytes, revision: int) -> bytes:
 def _range_fields(ranged: Ranged) -> bytes:
     """Of a RangeResponse for one key."""
     assert ranged.cursor is None, "the current record of one key is read in one step"
-    if not ranged.items:
-        return b"\x20\x01" if ranged.count else b""
-    item = encode_key_value(ranged.items[0])
-    return b"\x12%b%b\x20\x01" % (varint(len(item)), item)
+    return (serialize(ranged.items) if ranged.items else b"") + (b"\x20\x01" if ranged.count else b"")
 
 
-def _previous(tag: bytes, changed: Changed) -> bytes:
-    if not changed.previous:
-        return b""
-    item = encode_key_value(changed.previous[0])
-    return tag + varint(len(item)) + item
+def _previous(changed: Changed, kind: Message = pb.PutResponse, field: str = "prev_kv") -> bytes:
+    return serialize(changed.previous, kind, field) if changed.previous else b""
 
 
 @lru_cache(maxsize=64)
@@ -85,7 +80,7 @@ def _put_response(call: Call, revision: int) -> bytes:
 
 def _update_response(call: Call, done: NestedDone) -> bytes:
     assert type(done.results[0]) is Changed
-    return _header(call.origin, done.revision) + _previous(b"\x12", done.results[0])
+    return _header(call.origin, done.revision) + _previous(done.results[0])
 
 
 def _txn_response(txn: NestedTxn, call: Call, done: NestedDone) -> bytes:
@@ -101,10 +96,11 @@ def _txn_response(txn: NestedTxn, call: Call, done: NestedDone) -> bytes:
         tag, fields = b"\x0a", _range_fields(result)
     elif kind is Update:
         assert type(result) is Changed
-        tag, fields = b"\x12", _previous(b"\x12", result)
+        tag, fields = b"\x12", _previous(result)
     else:
         assert kind is Remove and type(result) is Changed
-        tag, fields = b"\x1a", (b"\x10\x01" if result.count else b"") + _previous(b"\x1a", result)
+        deleted = b"\x10\x01" if result.count else b""
+        tag, fields = b"\x1a", deleted + _previous(result, pb.DeleteRangeResponse, "prev_kvs")
     length = varint(2 + len(revision) + len(fields))
     operation = b"%b%b\x0a%c%b%b" % (tag, length, len(revision), revision, fields)
     return head + b"\x1a" + varint(len(operation)) + operation

@@ -16,9 +16,10 @@ from typing import NamedTuple
 import msgspec
 
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.convert import fill_key_value
 from kvstore.api.etcd.rpc import Message
 from kvstore.base.limits import KIB, MIB
-from kvstore.operations import Change, Found
+from kvstore.operations import Change
 from kvstore.wire.stream import decode_deltas
 
 RESPONSE_BYTES = 2 * MIB  # only a single revision or, with fragments, a single event is larger
@@ -129,16 +130,6 @@ def _fill_event(event: Message, change: Change, options: Options) -> None:
     if change.record is None:
         event.type, event.kv.key, event.kv.mod_revision = DELETE, change.key, change.revision
     else:
-        _fill_record(event.kv, change.key, change.record, change.lease)
+        fill_key_value(event.kv, change.key, change.record, change.lease)
     if change.previous and options.has_previous(change):
-        _fill_record(event.prev_kv, change.key, change.previous, change.previous_lease)
-
-
-def _fill_record(message: Message, key: bytes, found: Found, lease: int) -> None:
-    message.key = key
-    message.value = found.value
-    message.mod_revision = found.mod_revision
-    message.create_revision = found.create_revision
-    message.version = found.version
-    if lease:
-        message.lease = lease
+        fill_key_value(event.prev_kv, change.key, change.previous, change.previous_lease)
