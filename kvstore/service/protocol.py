@@ -19,7 +19,7 @@ from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.time_corrections import Corrections
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.policy import Access, Alarm
-from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
+from kvstore.operations import Mutation, ReadOperation, Result
 from kvstore.service.authenticator import Caller
 from kvstore.service.watch.watcher import Sink, Watcher
 from kvstore.storage.protocol import ShardImage
@@ -29,30 +29,9 @@ from kvstore.wire.stream import Gets, Mutate, Poll, Read, Refused, Results, Rout
 ReplyTo = Callable[[Results | Refused], None]
 
 
-Resume = Callable[[int], Awaitable[list[Result]]]
-"""Finishes a request whose first attempt failed, at least in part, within the given milliseconds. Raises KVError."""
-Continue = Callable[[list[Result] | Resume], None]
-
-
-class LeaderHere(Protocol):
-    """A shard that this node leads."""
-
-    def mutate(
-        self,
-        operation: Put | Delete,
-        *,
-        timeout_ms: int,
-        session: bytes,
-        low: int,
-        issued_at: int,
-        reply: ReplyTo,
-    ) -> None: ...
-
-    def read(self, operation: Get, *, timeout_ms: int, reply: ReplyTo) -> None:
-        """Linearizable."""
-
-    def stamp_ms(self) -> int:
-        """The shard's current time, for a write whose caller gave no `issued_at`."""
+Resume = Callable[[int], Awaitable[Results]]
+"""Finishes a request whose first attempt was not final, within the given milliseconds. Raises KVError."""
+Continue = Callable[[Results | Refused | Resume], None]
 
 
 class EventSource(Protocol):
@@ -106,6 +85,9 @@ class DataService(Protocol):
 
     def begin_reads(self) -> None:
         """Start one ReadIndex round for all queued reads."""
+
+    def begin_reads_soon(self) -> None:
+        """Likewise, once the current loop iteration has queued its reads."""
 
     def begin_writes(self) -> None:
         """Propose the staged writes now if the node is idle. Otherwise the next iteration does."""
@@ -164,10 +146,7 @@ class DataService(Protocol):
     def throttled(self, keyspace: str) -> Refused | None:
         """The refusal if the keyspace is over its rate limit. Lets any node refuse without a task."""
 
-    def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
-        """The key's shard if this node leads it. Valid until the caller's next await."""
-
-    def send_here(
+    def submit(
         self,
         keyspace: str,
         operations: list[Any],
@@ -176,25 +155,15 @@ class DataService(Protocol):
         timeout_ms: int,
         session: bytes = b"",
         low: int = 0,
+        issued_at: int = 0,
         request: Mutation | None = None,
     ) -> bool:
-        """Begin `execute`, or without a session `query`, if this node leads the etcd keyspace. Raises KVError.
+        """Begin `execute`, or a linearizable `query`, if this node leads the shard of the operations' single keys.
+        Otherwise return False, without any effect.
 
-        The operations name single keys. They wait for `begin_reads`, `begin_writes` or the next loop iteration.
+        `reply` gets the final answer, or what continues through the router. It may run inside the host, which an
+        exception would stop. The operations wait for `begin_reads`, `begin_writes` or the next loop iteration.
         """
-
-    async def retry_routed(
-        self,
-        keyspace: str,
-        operation: Put | Delete | Get,
-        answer: Results | Refused,
-        *,
-        timeout_ms: int,
-        session: bytes = b"",
-        low: int = 0,
-        issued_at: int = 0,
-    ) -> Results:
-        """Continue a `leader_here` request whose response was not final. Raises KVError."""
 
     # -- the routing table
     def routes(self) -> tuple[int, dict[str, int], list[Route]]:

@@ -28,18 +28,11 @@ from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
-from kvstore.operations import (
-    Delete,
-    Get,
-    Mutation,
-    Put,
-    ReadOperation,
-    Result,
-)
+from kvstore.operations import Get, Mutation, ReadOperation, Result
+from kvstore.operations.etcd import Range
 from kvstore.operations.traits import TRAITS
-from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
-from kvstore.router.attempts import error_of
+from kvstore.router.attempts import error_of, settles
 from kvstore.router.local import overloaded
 from kvstore.router.node_frames import WrittenTo
 from kvstore.router.router import ShardRouter
@@ -72,6 +65,7 @@ from kvstore.wire.stream import (
 )
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
+_READS = (Get, Range)  # those that `submit` takes
 _NAMING_A_PRINCIPAL = (Mutate, Read)
 _Audit = Callable[[Sequence[Result]], None]
 
@@ -167,14 +161,12 @@ class Service:
 
     # -- frames that name their shard ------------------------------------------------------------------------------
 
-    def mutate(self, frame: Mutate, reply: ReplyTo, operations: list[Mutation] | None = None) -> None:
-        """`operations`: those of the frame, if the caller has already validated them."""
+    def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         try:
             keyspace = self._keyspace_of(frame)
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
-            if not operations:
-                operations = ops.decode_mutations(frame.operations, self._limits_of(keyspace), cost_max=FRAME_COST_MAX)
+            operations = ops.decode_mutations(frame.operations, self._limits_of(keyspace), cost_max=FRAME_COST_MAX)
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -186,12 +178,12 @@ class Service:
             reply = partial(self._handlers.pass_on, Call(keyspace, frame, self._caller), operations, reply)
         return self._router.mutate(frame, operations, reply, self._caller.peer)
 
-    def read(self, frame: Read, reply: ReplyTo, operations: list[ReadOperation] | None = None) -> None:
+    def read(self, frame: Read, reply: ReplyTo) -> None:
         try:
             keyspace = self._keyspace_of(frame)
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
-            operations = operations or ops.decode_reads(frame.operations, self._limits_of(keyspace))
+            operations = ops.decode_reads(frame.operations, self._limits_of(keyspace))
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -325,11 +317,7 @@ class Service:
             return Refused(0, 0, error.code, error.message, True, error.retry_after_ms, reason=error.reason)
         return None
 
-    def leader_here(self, keyspace: str, key: bytes) -> LocalLeader | None:
-        found = self._router.local_leader(keyspace, key)
-        return None if found is None else LocalLeader(self, *found)
-
-    def send_here(
+    def submit(
         self,
         keyspace: str,
         operations: list[Any],
@@ -338,75 +326,60 @@ class Service:
         timeout_ms: int,
         session: bytes = b"",
         low: int = 0,
+        issued_at: int = 0,
         request: Mutation | None = None,
     ) -> bool:
-        if (found := self._router.local_leader(keyspace, b"")) is None:
+        if (found := self._router.local_leader(keyspace, ops.first_key(operations[0]))) is None:
             return False
         replica, route = found
         frame: Mutate | Read
-        if session:
-            frame = _write_frame(operations, timeout_ms, session, low, replica.stamp_now(), request)
-        else:
+        if isinstance(operations[0], _READS):
             frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, NO_OPERATIONS)
-        self._admit(route.keyspace, operations, frame)
-        frame.shard, frame.version, frame.keyspace = route.id, route.version, route.keyspace
-        on_answer = partial(self._on_answer_here, operations, frame, reply)
-        if type(frame) is Read:
-            for operation in operations:
-                TRAITS[type(operation)].check(operation, self._limits)
-            self._router.read(frame, operations, on_answer)
-        elif (refused := overloaded(replica, frame)) is not None:
-            on_answer(refused)
         else:
-            assert type(frame) is Mutate
-            limits = self._limits.for_keyspace(etcd=True)
-            self._router.mutate(frame, ops.decode_mutations(frame.operations, limits), on_answer)
+            stamp = issued_at or (replica.stamp_now() if session else 0)
+            frame = _write_frame(operations, timeout_ms, session, low, stamp, request)
+        try:
+            if (refused := overloaded(replica, frame)) is None:
+                checked = self._checked(route.keyspace, operations, frame)
+                self._admit(route.keyspace, operations, frame)
+        except KVError as error:
+            refused = _refusal(frame, error)
+        if refused is not None:
+            reply(refused)  # as final, since a continuation would not pass the gate
+            return True
+        frame.shard, frame.version, frame.keyspace = route.id, route.version, route.keyspace
+        on_answer = partial(self._on_local_answer, operations, frame, issued_at, reply)
+        if isinstance(frame, Read):
+            self._router.read(frame, checked, on_answer)
+        else:
+            self._router.mutate(frame, checked, on_answer)
         return True
 
-    def _on_answer_here(
-        self, operations: list[Any], frame: Mutate | Read, reply: Continue, answer: Results | Refused
+    def _checked(self, keyspace: int, operations: list[Any], frame: Mutate | Read) -> list[Any]:
+        """Raises KVError. The shard keeps a write's operations, so it gets a copy."""
+        limits = self._limits_of(keyspace)
+        if isinstance(frame, Mutate):
+            return ops.decode_mutations(frame.operations, limits)
+        for operation in operations:
+            TRAITS[type(operation)].check(operation, limits)
+        return operations
+
+    def _on_local_answer(
+        self, operations: list[Any], frame: Mutate | Read, issued_at: int, reply: Continue, answer: Results | Refused
     ) -> None:
-        """Runs inside the host, which an exception would stop."""
-        if type(answer) is Results and ops.Failure not in map(type, answer.results):
-            self._router.after_iteration(partial(reply, answer.results))
-            return
-        if type(frame) is Read:
+        if settles(answer, repeatable=isinstance(frame, Read) or bool(frame.session)):
+            return reply(answer)
+        if isinstance(frame, Read):
             frame.operations = msgspec.Raw(ops.encode(operations))
-        elif type(frame) is Mutate and (type(answer) is not Refused or answer.definite):
-            frame.issued_at = 0  # no attempt is in doubt, so the next leader may date it
+        elif not isinstance(answer, Refused) or answer.definite:
+            frame.issued_at = issued_at  # no attempt is in doubt, so the next leader may date it if the caller did not
         frame.shard = frame.version = 0
 
-        async def resume(timeout_ms: int) -> list[Result]:
+        async def resume(timeout_ms: int) -> Results:
             frame.timeout_ms = timeout_ms
-            return (await self._router.send(frame.keyspace, operations[0], frame, answered=answer)).results
+            return await self._router.send(frame.keyspace, operations[0], frame, answered=answer)
 
-        self._router.after_iteration(partial(reply, resume))
-
-    async def retry_routed(
-        self,
-        keyspace: str,
-        operation: Put | Delete | Get,
-        answer: Results | Refused,
-        *,
-        timeout_ms: int,
-        session: bytes = b"",
-        low: int = 0,
-        issued_at: int = 0,
-    ) -> Results:
-        """The retry passes the gate too, because `answer` may be the gate's own temporary refusal."""
-        frame: Mutate | Read
-        if isinstance(operation, Get):
-            frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(ops.encode((operation,))))
-        else:
-            frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
-        try:
-            number = await self._router.keyspace_number(keyspace)
-            self._admit(number, (operation,), frame)
-        except KVError as error:
-            if isinstance(answer, Refused) and not answer.definite:
-                raise Timeout("an earlier attempt may have taken effect") from error
-            raise
-        return await self._router.send(number, operation, frame, answered=answer)
+        return reply(resume)
 
     # -- watches ---------------------------------------------------------------------------------------------------
 
@@ -480,32 +453,6 @@ class Service:
     @property
     def time_corrections(self) -> Corrections:
         return self._router.time_corrections
-
-
-class LocalLeader:
-    """Implements `protocol.LeaderHere`: one operation on a shard that this node leads, without a task."""
-
-    __slots__ = ("_replica", "_route", "_service")
-
-    def __init__(self, service: Service, replica: Replica, route: Route) -> None:
-        self._service = service
-        self._replica = replica
-        self._route = route
-
-    def mutate(
-        self, operation: Put | Delete, *, timeout_ms: int, session: bytes, low: int, issued_at: int, reply: ReplyTo
-    ) -> None:
-        frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
-        frame.shard, frame.version = self._route.id, self._route.version
-        self._service.mutate(frame, reply, [operation])
-
-    def read(self, operation: Get, *, timeout_ms: int, reply: ReplyTo) -> None:
-        frame = Read(0, self._route.id, self._route.version, timeout_ms, LINEARIZABLE, NO_OPERATIONS)
-        self._service.read(frame, reply, [operation])
-        self._service.begin_reads_soon()
-
-    def stamp_ms(self) -> int:
-        return self._replica.stamp_now()
 
 
 def _write_frame(

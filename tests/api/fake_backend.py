@@ -23,10 +23,8 @@ from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_edits import settings_of
 from kvstore.operations import (
-    Delete,
     Get,
     Mutation,
-    Put,
     ReadOperation,
     Result,
     decode_mutations,
@@ -34,6 +32,7 @@ from kvstore.operations import (
     first_key,
 )
 from kvstore.operations.snapshots import SnapshotTaken, TakeSnapshot
+from kvstore.router.attempts import settles
 from kvstore.service.protocol import ReplyTo
 from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import Write
@@ -91,45 +90,6 @@ class Shards:
         return next(shard for shard in self._shards if shard.covers(first_key(operation)))
 
 
-class FakeLeader:
-    """Implements `service.protocol.LeaderHere`."""
-
-    def __init__(self, router: FakeRouter) -> None:
-        self._router = router
-
-    def mutate(
-        self,
-        operation: Put | Delete,
-        *,
-        timeout_ms: int,
-        session: bytes,
-        low: int,
-        issued_at: int,
-        reply: ReplyTo,
-    ) -> None:
-        router = self._router
-        router._call(
-            "default", [operation], timeout_ms=timeout_ms, session=session, low=low, issued_at=issued_at, here=True
-        )
-        refused = router.refuse(Mutate(0, 2, 1, timeout_ms, session, low, issued_at, NO_OPERATIONS))
-        if refused is not None:
-            reply(refused)
-            return
-        router._later(lambda: reply(Results(0, STAMP_MS, [router.state.mutate(operation, session, low, issued_at)])))
-
-    def read(self, operation: Get, *, timeout_ms: int, reply: ReplyTo) -> None:
-        router = self._router
-        router._call("default", [operation], timeout_ms=timeout_ms, max_staleness_ms=-1, here=True)
-        refused = router.refuse(Read(0, 2, 1, timeout_ms, -1, NO_OPERATIONS))
-        if refused is not None:
-            reply(refused)
-            return
-        router._later(lambda: reply(Results(0, STAMP_MS, [router.state.read(operation)])))
-
-    def stamp_ms(self) -> int:
-        return STAMP_MS
-
-
 class FakeRouter:
     """Implements `service.protocol.DataService`."""
 
@@ -140,8 +100,8 @@ class FakeRouter:
         self.on_call: Callable[[], None] = lambda: None  # when an operation arrives
         self.refuse: Callable[[Mutate | Read], Refused | None] = lambda frame: None
         self.fail: BaseException | None = None  # raised by execute and query
-        self.leads = True  # `leader_here` finds one
-        self.retried_routed: list[Results | Refused] = []  # answers after which `retry_routed` was asked
+        self.leads = True  # `submit` takes requests
+        self.resumed: list[Refused] = []  # the refusals after which a submitted request was continued
         self.hold = False  # stream requests wait for `release`
         self.held: list[Callable[[], None]] = []
         self.frames: list[Mutate | Read] = []
@@ -191,6 +151,8 @@ class FakeRouter:
     node_frames = False
 
     def begin_reads(self) -> None: ...
+
+    def begin_reads_soon(self) -> None: ...
 
     def begin_writes(self) -> None: ...
 
@@ -262,28 +224,34 @@ class FakeRouter:
     def throttled(self, keyspace: str) -> None:
         return None
 
-    def leader_here(self, keyspace: str, key: bytes) -> FakeLeader | None:
-        return FakeLeader(self) if self.leads and self.fail is None and keyspace == "default" else None
-
-    async def retry_routed(
-        self,
-        keyspace: str,
-        operation: Put | Delete | Get,
-        answer: Results | Refused,
-        *,
-        timeout_ms: int,
-        session: bytes = b"",
-        low: int = 0,
-        issued_at: int = 0,
-    ) -> Results:
-        self.retried_routed.append(answer)
-        if isinstance(operation, Get):
-            results, _, _ = await self.query(keyspace, [operation], timeout_ms=timeout_ms)
+    def submit(self, keyspace, operations, reply, *, timeout_ms, session, low, issued_at):
+        if not self.leads or self.fail is not None or keyspace != "default":
+            return False
+        (operation,) = operations
+        is_read, dated = isinstance(operation, Get), (session, low, issued_at or (STAMP_MS if session else 0))
+        if is_read:
+            self._call(keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=-1, here=True)
+            refused = self.refuse(Read(0, 2, 1, timeout_ms, -1, NO_OPERATIONS))
         else:
-            results = await self.execute(
-                keyspace, [operation], timeout_ms=timeout_ms, session=session, low=low, issued_at=issued_at
-            )
-        return Results(0, STAMP_MS, results)
+            fields = dict(zip(("session", "low", "issued_at"), dated, strict=True))
+            self._call(keyspace, operations, timeout_ms=timeout_ms, **fields, here=True)
+            refused = self.refuse(Mutate(0, 2, 1, timeout_ms, *dated, NO_OPERATIONS))
+
+        def answer():
+            result = self.state.read(operation) if is_read else self.state.mutate(operation, *dated)
+            reply(Results(0, STAMP_MS, [result]))
+
+        async def resume(timeout_ms):
+            self.resumed.append(refused)
+            if is_read:
+                return Results(0, STAMP_MS, (await self.query(keyspace, operations, timeout_ms=timeout_ms))[0])
+            return Results(0, STAMP_MS, await self.execute(keyspace, operations, timeout_ms=timeout_ms, **fields))
+
+        if refused is None:
+            self._later(answer)
+        else:
+            reply(refused if settles(refused, repeatable=is_read or bool(session)) else resume)
+        return True
 
     def _call(self, keyspace: str, operations: Sequence[Any], **rest: Any) -> None:
         self.calls.append({"keyspace": keyspace, "operations": operations, **rest})

@@ -113,12 +113,12 @@ async def test_both_ways_refuse_alike(start: Serve, code: Code) -> None:
         if final:
             assert answer == await other.ask("PUT", "/v1/kv/default/k", body=b"v")
             assert await one.ask("PUT", "/v1/kv/default/k", body=b"v") == answer
-            assert not here.router.retried_routed
+            assert not here.router.resumed
             assert here.metrics.http_requests == {
                 ("PUT", "/v1/kv/{keyspace}/{key}", CODES[code].http_status, code.name): 2
             }
         else:
-            assert len(here.router.retried_routed) == 1
+            assert len(here.router.resumed) == 1
             assert answer.startswith(b"HTTP/1.1 200")
 
 
@@ -210,8 +210,8 @@ async def test_what_is_not_settled_here_goes_on(
     async with line(api) as connection:
         answer = await connection.ask(method, "/v1/kv/default/k", *fields, body=b"v" if method == "PUT" else None)
         assert answer.split()[1] == str(status).encode()
-        assert len(api.router.retried_routed) == (status != 504)
-        if api.router.retried_routed:
+        assert len(api.router.resumed) == (status != 504)
+        if api.router.resumed:
             assert api.router.calls[-1]["timeout_ms"] in range(4_000, 5_001)
         await connection.ask("GET", "/v1/kv/default/k")
         assert went_here(api)[-1]

@@ -5,18 +5,21 @@ import random
 from itertools import permutations
 
 import pytest
+from msgspec.structs import asdict
 
 from kvstore.api.etcd import errors, kv, kv_requests
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed, varint
-from kvstore.api.etcd.convert import encode_key_value, key_value
+from kvstore.api.etcd.ordering import serialize
 from kvstore.api.etcd.rpc import Call, RpcError
-from kvstore.base.errors import Code, KVError
-from kvstore.operations import Put
+from kvstore.base.errors import Code, KVError, Unavailable
+from kvstore.operations import Get, Put
 from kvstore.operations.etcd import KeyValue
 from kvstore.operations.leases import GrantLease
+from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS
+from kvstore.service.gate import Gate
 from kvstore.wire.stream import Refused
 from tests.etcd.random_requests import LEASES, RandomRequests
 from tests.etcd.test_watch_simulated import _expose_services, create_keyspace  # noqa: F401
@@ -86,12 +89,56 @@ def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
     assert direct == responses()
 
 
-def test_an_unknown_outcome_stays_unknown_when_no_time_is_left():
+def submitted(service, operation, **options):
+    answers = asyncio.Queue()
+    assert service.submit("default", [operation], answers.put_nowait, timeout_ms=1_000, **options)
+    return answers.get()
+
+
+def refuse_once(monkeypatch, refused):
+    mutate, refusals = ShardRouter.mutate, [refused]
+
+    def refusing(router, frame, operations, reply, *rest):
+        if refusals and getattr(operations[0], "key", None) == b"k":
+            return reply(refusals.pop())
+        return mutate(router, frame, operations, reply, *rest)
+
+    monkeypatch.setattr(ShardRouter, "mutate", refusing)
+
+
+def test_an_unknown_outcome_stays_unknown_when_no_time_is_left(monkeypatch):
     async def scenario(world):
-        service, unknown = world.cluster.machines["n1"].node.service, Refused(0, 0, Code.TIMEOUT, "late", False, 0)
+        refuse_once(monkeypatch, Refused(0, 0, Code.TIMEOUT, "late", False, 0))
+        resume = await submitted(world.cluster.machines["n1"].node.service, Put(1, b"k", b""), session=bytes(16))
         with pytest.raises(KVError) as raised:
-            await service.retry_routed("default", Put(1, b"k", b""), unknown, timeout_ms=0, session=bytes(16))
+            await resume(0)
         assert not raised.value.definite
+
+    run(scenario, nodes=1)
+
+
+def test_a_refusal_by_the_gate_is_final_even_if_it_is_temporary(monkeypatch):
+    def refuse(*_, **__):
+        raise Unavailable("the policy is not loaded yet")
+
+    async def scenario(world):
+        with monkeypatch.context() as patch:
+            patch.setattr(Gate, "admit", refuse)
+            answer = await submitted(world.cluster.machines["n1"].node.service, Put(0, b"k", b""))
+        assert (answer.code, answer.definite) == (Code.UNAVAILABLE, True)
+
+    run(scenario, nodes=1)
+
+
+def test_a_continued_write_is_admitted_once(monkeypatch):
+    async def scenario(world):
+        service, admit, admitted = world.cluster.machines["n1"].node.service, Gate.admit, []
+        monkeypatch.setattr(Gate, "admit", lambda *args, **rest: admitted.append(args[2]) or admit(*args, **rest))
+        refuse_once(monkeypatch, Refused(0, 0, Code.NOT_LEADER, "deposed", True, 0))
+        resume = await submitted(service, put := Put(1, b"k", b"v"), session=bytes(16))
+        (revision,) = (await resume(1_000)).results
+        assert admitted.count([put]) == 1
+        assert (await submitted(service, Get(0, b"k"))).results[0].mod_revision == revision
 
     run(scenario, nodes=1)
 
@@ -104,7 +151,7 @@ def test_records_are_encoded_as_protobuf_encodes_them():
     for _ in range(500):
         key, value = rng.randbytes(rng.choice([1, 127, 128])), rng.randbytes(rng.choice([0, 1, 128, 16_384]))
         item = KeyValue(key, value, *rng.choices(numbers, k=3), rng.choice([0, 0, -(2**63), -1, *numbers]))
-        assert encode_key_value(item) == key_value(item).SerializeToString()
+        assert serialize([item]) == pb.RangeResponse(kvs=[asdict(item)]).SerializeToString()
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
@@ -41,9 +41,10 @@ from kvstore.base.memory import Memory
 from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
 from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
-from kvstore.router.attempts import error_of_failure
+from kvstore.router.attempts import error_of, error_of_failure
 from kvstore.service.delete_audit import is_audited
 from kvstore.service.protocol import Resume
+from kvstore.wire.stream import Refused, Results
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
@@ -59,6 +60,7 @@ _SINGLE_KEYS = object()  # marks the batches that need no task on the leader
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull, errors.OnlyCopyDamaged})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
 
+_Send = Callable[[int], Awaitable[list[Result]]]  # takes a timeout in milliseconds
 Finish = Callable[[Call, Any], Any]
 """Converts a result to the value of its future, which saves the caller a task. May raise RpcError."""
 
@@ -108,7 +110,7 @@ class _Batch(msgspec.Struct, eq=False):
     size: int = 0
     cost: int = 0
     started: bool = False
-    session: bytes = b""  # held while `send_here` has the requests
+    session: bytes = b""  # held while `submit` has the requests
 
 
 class Batcher:
@@ -210,7 +212,7 @@ class Batcher:
             if batch.mode is _WRITE:
                 call.traffic.writes_pending += len(batch.requests)
             batch.started = True
-            if batch.single_keys and batch.mode is not _SERIALIZABLE and self._send_here(batch):
+            if batch.single_keys and batch.mode is not _SERIALIZABLE and self._submit(batch):
                 service = call.service
             else:
                 self._spawn(batch, None)
@@ -218,7 +220,7 @@ class Batcher:
             service.begin_reads()
             service.begin_writes()
 
-    def _send_here(self, batch: _Batch) -> bool:
+    def _submit(self, batch: _Batch) -> bool:
         """Return False if the batch has not been offered to the service."""
         requests = batch.requests
         call, operations = requests[0].call, [one.operation for one in requests if not one.receiver.done()]
@@ -228,10 +230,10 @@ class Batcher:
         if batch.mode is _WRITE:
             batch.session, low = self._take_session(operations)
         try:
-            sent = call.service.send_here(
+            sent = call.service.submit(
                 call.keyspace,
                 operations,
-                partial(self._on_answer, batch),
+                lambda answer: call.service.after_iteration(partial(self._on_answer, batch, answer)),
                 timeout_ms=call.timeout_ms,
                 session=batch.session,
                 low=low,
@@ -245,22 +247,22 @@ class Batcher:
             batch.session = b""
         return sent
 
-    def _on_answer(self, batch: _Batch, answer: list[Result] | Resume) -> None:
+    def _on_answer(self, batch: _Batch, answer: Results | Refused | Resume) -> None:
         if batch not in self._batches:
             return  # the node is stopping
-        if not isinstance(answer, list):
-            self._spawn(batch, answer)
+        if not isinstance(answer, Results) or Failure in map(type, answer.results):
+            self._spawn(batch, partial(_results_of, answer))  # which may divide the batch or repeat a part
             return
         self._release(batch)
         try:
-            _deliver(batch.requests, answer, may_retry=False)
+            _deliver(batch.requests, answer.results, may_retry=False)
         except Exception as error:
             _fail_all(batch, error)
 
-    def _spawn(self, batch: _Batch, resume: Resume | None) -> None:
+    def _spawn(self, batch: _Batch, resume: _Send | None) -> None:
         self._batches[batch] = asyncio.get_running_loop().create_task(self._run(batch, resume))
 
-    async def _run(self, batch: _Batch, resume: Resume | None) -> None:
+    async def _run(self, batch: _Batch, resume: _Send | None) -> None:
         if batch.requests[0].call.timeout_ms == DEADLINE_MS_MAX:
             for request in batch.requests:
                 if isinstance(request.receiver, asyncio.Future):
@@ -287,7 +289,7 @@ class Batcher:
             self._sessions.append(batch.session)
 
     async def _complete(
-        self, requests: list[_Request], mode: _Mode, deadline: float, resume: Resume | None = None
+        self, requests: list[_Request], mode: _Mode, deadline: float, resume: _Send | None = None
     ) -> None:
         """`resume` finishes a call that already has all the requests."""
         loop = asyncio.get_running_loop()
@@ -328,6 +330,12 @@ class Batcher:
         for seq, operation in enumerate(operations, low):
             operation.seq = seq
         return self._sessions.pop() if self._sessions else os.urandom(SESSION_BYTES), low
+
+
+async def _results_of(answer: Results | Refused | Resume, timeout_ms: int) -> list[Result]:
+    if isinstance(answer, Refused):
+        raise error_of(answer)
+    return (answer if isinstance(answer, Results) else await answer(timeout_ms)).results
 
 
 async def _raise(error: Exception, _timeout_ms: int) -> list[Result]:

@@ -52,10 +52,9 @@ from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
-from kvstore.router.attempts import settles
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.idempotency import checked_result
-from kvstore.service.protocol import DataService, LeaderHere
+from kvstore.service.protocol import DataService, Resume
 from kvstore.wire.stream import Refused, Results
 
 logger = logging.getLogger(__name__)
@@ -76,44 +75,29 @@ WANTED_HEADERS = {
 class KeyRequest:
     """A request in flight on the fast path."""
 
-    __slots__ = (
-        "began",
-        "keyspace",
-        "method",
-        "operation",
-        "path",
-        "send",
-        "service",
-        "session",
-        "timeout_ms",
-        "transport",
-    )
+    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "timeout_ms", "transport")
 
     def __init__(
         self,
         path: DataPath,
-        service: DataService,
         method: str,
         keyspace: str,
         operation: Put | Delete | Get,
-        session: Session,
         timeout_ms: int,
         send: Send,
         began: float,
         transport: asyncio.BaseTransport | None,
     ) -> None:
         self.path = path
-        self.service = service  # acting for the caller
         self.method = method
         self.keyspace = keyspace
         self.operation = operation
-        self.session = session
         self.timeout_ms = timeout_ms
         self.send: Send | None = send  # None once answered
         self.began = began  # by the data path's clock
         self.transport = transport
 
-    def reply(self, answer: Results | Refused) -> None:
+    def reply(self, answer: Results | Refused | Resume) -> None:
         self.path.on_reply(self, answer)
 
 
@@ -177,63 +161,48 @@ class DataPath:
                     session = session_of(message, keyspace, self._service.time_corrections)
         except KVError:
             return False
-        leader = service.leader_here(keyspace, key)
-        if leader is None:
-            refused = service.throttled(keyspace)
-            if refused is not None:
-                self._send(send, method, refused_answer(refused), self._now())
-            return refused is not None
-        if session.id and not session.issued_at:
-            session = session._replace(issued_at=leader.stamp_ms())
         operation: Put | Delete | Get
         if method == "PUT":
             operation = Put(session.seq, key, message.body)
         else:
             operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
-        request = KeyRequest(
-            self, service, method, keyspace, operation, session, timeout_ms, send, self._now(), transport
-        )
-        self._start(request, leader)
-        return True
+        request = KeyRequest(self, method, keyspace, operation, timeout_ms, send, self._now(), transport)
+        return self._start(request, service, session)
 
-    def _start(self, request: KeyRequest, leader: LeaderHere) -> None:
+    def _start(self, request: KeyRequest, service: DataService, session: Session) -> bool:
+        keyspace, operation = request.keyspace, request.operation
         self._in_flight.enter()
-        operation, session = request.operation, request.session
         try:
-            if isinstance(operation, Get):
-                leader.read(operation, timeout_ms=request.timeout_ms, reply=request.reply)
-            else:
-                leader.mutate(
-                    operation,
-                    timeout_ms=request.timeout_ms,
-                    session=session.id,
-                    low=session.low,
-                    issued_at=session.issued_at,
-                    reply=request.reply,
-                )
-        except Exception as error:
-            self._answer(request, self._problem(request, error))
-
-    def on_reply(self, request: KeyRequest, answer: Results | Refused) -> None:
-        if settles(answer, repeatable=type(request.operation) is Get or bool(request.session.id)):
-            self._finish(request, answer)
-            return
-        self._tasks.spawn(self._retry(request, answer))
-
-    async def _retry(self, request: KeyRequest, answer: Results | Refused) -> None:
-        """Retry through the router, as a non-leader would."""
-        left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
-        session = request.session
-        try:
-            last = await request.service.retry_routed(
-                request.keyspace,
-                request.operation,
-                answer,
-                timeout_ms=max(1, left_ms),
+            if service.submit(
+                keyspace,
+                [operation],
+                request.reply,
+                timeout_ms=request.timeout_ms,
                 session=session.id,
                 low=session.low,
                 issued_at=session.issued_at,
-            )
+            ):
+                if type(operation) is Get:
+                    service.begin_reads_soon()
+            elif (refused := service.throttled(keyspace)) is not None:
+                self._finish(request, refused)
+            else:
+                self._in_flight.leave()
+                return False
+        except Exception as error:
+            self._answer(request, self._problem(request, error))
+        return True
+
+    def on_reply(self, request: KeyRequest, answer: Results | Refused | Resume) -> None:
+        if callable(answer):
+            self._tasks.spawn(self._resume(request, answer))
+        else:
+            self._finish(request, answer)
+
+    async def _resume(self, request: KeyRequest, resume: Resume) -> None:
+        left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
+        try:
+            last = await resume(max(1, left_ms))
         except Exception as error:
             self._answer(request, self._problem(request, error))
         else:
@@ -279,14 +248,11 @@ class DataPath:
         assert send is not None, "a request was answered twice"
         request.send = None
         self._in_flight.leave()
-        self._send(send, request.method, done, request.began)
-
-    def _send(self, send: Send, method: str, done: Rendered, began: float) -> None:
         self._metrics.count_http(
-            method=method,
+            method=request.method,
             route=ROUTE,
             status=done.status,
             code=done.code,
-            seconds=self._now() - began,
+            seconds=self._now() - request.began,
         )
         send(b"".join((done.head, self._end.now(), done.body)), done.code == Code.OVERLOADED.name)
