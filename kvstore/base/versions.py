@@ -48,6 +48,7 @@ class Feature(StrEnum):
     DETOURS = "relaying watches and administrative requests around a cut link"
     LASTING_TRANSFERS = "refusing a leader transfer that its target would undo"
     TIME_CORRECTION = "correcting the store's time"
+    WATCHED_DELETES = "keeping a large etcd delete for its watches across a compaction"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -73,6 +74,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.DETOURS: "0.5.0",
     Feature.LASTING_TRANSFERS: "0.5.0",
     Feature.TIME_CORRECTION: "0.5.0",
+    Feature.WATCHED_DELETES: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -19,7 +19,6 @@ from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import (
-    RULES_0_5,
     RULES_NEWEST,
     RULES_SINCE,
     Activate,
@@ -85,8 +84,9 @@ class Maintainer:
         bytes_max = DELETE_MEMTABLE_PART * self._environment.memory.table_bytes_max
         is_pending = self.pending(DeleteMore) or self.pending(DeleteMoreWatched)
         if not is_pending and self._environment.state_store.table_bytes <= bytes_max:
-            is_watched = state.observer is not None and state.rules >= RULES_0_5  # every watching node polls the leader
-            self.stage(state, DeleteMoreWatched() if is_watched else DeleteMore())
+            is_watched = state.observer is not None  # every node with a watch polls the leader
+            pins = is_watched and self._environment.cluster_version.allows(Feature.WATCHED_DELETES)
+            self.stage(state, DeleteMoreWatched() if pins else DeleteMore())
 
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard, or update its settings or time, if needed. Return whether that staged a step."""

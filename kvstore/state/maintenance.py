@@ -63,7 +63,7 @@ class DeleteMore(msgspec.Struct, array_like=True, tag=21, frozen=True, forbid_un
 
 class DeleteMoreWatched(DeleteMore, tag=24, frozen=True):
     """A DeleteMore from a leader whose shard is being watched. If it completes the delete, it pins the revision, so
-    that a compaction cannot take it from the watches that have yet to read it. Needs RULES_0_5."""
+    that a compaction cannot take it from watches that have yet to read it. Needs Feature.WATCHED_DELETES."""
 
 
 class CorrectTime(msgspec.Struct, array_like=True, tag=22, frozen=True, forbid_unknown_fields=True):
