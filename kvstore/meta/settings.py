@@ -36,6 +36,9 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Voters per shard."""
     rebalance: bool = True
     """If false, automatic balancing and merging stop. Repair, drain, spread, split and scatter continue."""
+    regroup: bool = True
+    """Keeps shards on few sets of nodes, which makes writes cheaper, but repairs and load balancing slower. If false,
+    replicas move without regard to the other nodes of their shard."""
     split_bytes: Annotated[int, Meta(ge=1 * MIB, le=4096 * MIB)] = 64 * MIB
     """Unless set explicitly, this and merge_bytes are lower bounds; see placement/model/shard_size."""
     split_load: Annotated[int, Meta(ge=10, le=1_000_000_000)] = 100_000

@@ -164,9 +164,11 @@ class PaperCluster:
         self.view.put_shard(whole)
 
 
-def uniform_cluster(nodes: int, shards: int, rng: random.Random, *, zones: int = 5) -> PaperCluster:
+def uniform_cluster(
+    nodes: int, shards: int, rng: random.Random, *, zones: int = 5, rules: Thresholds = RULES
+) -> PaperCluster:
     """Three replicas of each shard in three zones, at random among the emptiest."""
-    cluster = PaperCluster()
+    cluster = PaperCluster(rules)
     ids = [cluster.add_node(number, zone=f"z{number % zones}") for number in range(nodes)]
     by_zone: dict[str, list[str]] = {}
     for node in ids:
@@ -185,6 +187,7 @@ class Result:
     name: str
     rounds: int
     replica_moves: int
+    regroup_moves: int
     replica_least: int
     leader_moves: int
     leader_least: int
@@ -212,6 +215,7 @@ def least_moves(view: View) -> tuple[int, int]:
 def measure(name: str, cluster: PaperCluster) -> Result:
     view = cluster.view
     replicas, leaders = cluster.replica_moves, cluster.leader_moves
+    regrouped = cluster.regroup_moves
     replica_least, leader_least = least_moves(view)
     began = time.process_time()
     rounds = cluster.rest()
@@ -228,22 +232,20 @@ def measure(name: str, cluster: PaperCluster) -> Result:
     leaders_off = max(abs(count - mean) for count in counts) / mean if mean else 0.0
     loads = [view.load[node.id] for node in view.serving()]
     load_off = max(loads) * len(loads) / sum(loads) - 1 if sum(loads) else 0.0
-    return Result(
-        name, rounds, moved[0], replica_least, moved[1], leader_least, off, leaders_off, load_off, restless, seconds
-    )
+    moves = moved[0], cluster.regroup_moves - regrouped, replica_least, moved[1], leader_least
+    return Result(name, rounds, *moves, off, leaders_off, load_off, restless, seconds)
 
 
-def scenarios(nodes: int, shards: int, seed: int) -> list[Result]:
+def scenarios(nodes: int, shards: int, seed: int, rules: Thresholds = RULES) -> list[Result]:
     """One after the other on one cluster, but for the first rows, which have one each."""
     rng = random.Random(seed)
     results = []
     joining = nodes // 10
-    cluster = uniform_cluster(nodes - joining, shards, rng)
+    cluster = uniform_cluster(nodes - joining, shards, rng, rules=rules)
     cluster.rest()
     for number in range(nodes - joining, nodes):
         cluster.add_node(number, zone=f"z{number % 5}")
     results.append(measure(f"{joining} nodes join {nodes - joining}", cluster))
-    rules = cluster.view.thresholds
     dead, drained = sorted(cluster.view.nodes)[:2]
     cluster.change_node(dead, health=Health.DOWN, down_since=cluster.view.now - rules.dead_after_seconds)
     results.append(measure("a node is lost", cluster))

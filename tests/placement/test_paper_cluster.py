@@ -6,9 +6,10 @@ import random
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from kvstore.meta.settings import Thresholds
-from tests.placement.paper_cluster import PaperCluster, measure, scenarios, uniform_cluster
+from tests.placement.paper_cluster import RULES, PaperCluster, measure, scenarios, uniform_cluster
 
 SMOOTHING = 1 / 16
 
@@ -29,12 +30,25 @@ def test_nodes_that_join_are_filled_with_few_moves(seed: int) -> None:
 @pytest.mark.slow
 def test_fifty_nodes_and_twenty_thousand_shards() -> None:
     """Five nodes join, one dies for ever, one is drained, three lead all that is hot, two hundred shards grow."""
-    for result in scenarios(50, 20_000, seed=1):
+    for result in scenarios(50, 20_000, seed=1, rules=structs.replace(RULES, regroup=False)):
         assert result.restless == 0, result
         assert result.replica_moves <= 1.05 * result.replica_least, result
         assert result.replicas_off <= 0.1, result
         assert result.leaders_off <= 0.11, result
         assert result.load_off <= 0.21, result
+
+
+@pytest.mark.slow
+def test_the_same_changes_with_few_replica_sets() -> None:
+    """A set's nodes share their hot shards, so spreading the load takes replica moves, and ends less even."""
+    *changes, hot, grown = results = scenarios(20, 2_000, seed=1)
+    for result in results:
+        assert result.replicas_off <= 0.1, result
+        assert result.leaders_off <= 0.11, result
+    for result in changes:
+        assert result.replica_moves <= 1.25 * result.replica_least, result
+        assert result.regroup_moves <= 2_000, result  # one replica of each shard
+    assert max(hot.load_off, grown.load_off) <= 0.25, hot
 
 
 def test_a_drained_node_is_emptied_with_the_least_of_moves() -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import cache
 
 from kvstore.base.health import STALLS
 from kvstore.base.ids import META_SHARD
@@ -116,29 +117,26 @@ def movable(
 
     It stops at a shard that is being moved. Continuing with that one later is better than taking another off its set.
     """
-    costs: dict[tuple[tuple[str, ...], bool], int | None] = {}  # few sets hold many shards
-    ranked = []
-    for shard in shards:
-        placed, plan = view.placed(shard.id).nodes, view.running.get(shard.id)
-        if (key := (placed, shard.id == META_SHARD)) not in costs:
-            costs[key] = _regrouping_cost(view, replace(shard, voters=placed), away, to)
-        if (cost := costs[key]) is not None and (plan is None or plan.kind in (Kind.REPLICAS, Kind.SCATTER)):
-            ranked.append((cost, plan is not None, rank(shard), shard.id))
-    for _, is_moving, _, number in sorted(ranked):
-        if not is_moving:
-            yield view.shards[number]
-        elif number != META_SHARD:
+
+    @cache  # few sets hold many shards
+    def cost(voters: tuple[str, ...]) -> int:
+        nodes, preferred = frozenset(voters), view.preferred(len(voters))
+        return preferred.distance(nodes - {away} | {to}) - preferred.distance(nodes)
+
+    def order(shard: ShardView) -> tuple[object, ...]:
+        regrouped = view.thresholds.regroup and shard.id != META_SHARD
+        return cost(view.placed(shard.id).nodes) if regrouped else 0, shard.id in view.running, rank(shard), shard.id
+
+    crowding: set[tuple[str, ...]] = set()  # the sets whose spread the move would worsen
+    for shard in sorted(shards, key=order):
+        nodes, plan = view.placed(shard.id).nodes, view.running.get(shard.id)
+        placed = shard if plan is None else replace(shard, voters=nodes)
+        if nodes in crowding or not keeps_spread(view, placed, away=away, to=to):
+            crowding.add(nodes)
+        elif plan is None:
+            yield shard
+        elif plan.kind in (Kind.REPLICAS, Kind.SCATTER) and shard.id != META_SHARD:
             return
-
-
-def _regrouping_cost(view: View, shard: ShardView, away: str, to: str) -> int | None:
-    """How much further from a preferred set the move takes the shard, or None if it worsens the spread."""
-    if not keeps_spread(view, shard, away=away, to=to):
-        return None
-    if shard.id == META_SHARD:
-        return 0
-    nodes, preferred = frozenset(shard.voters), view.preferred(len(shard.voters))
-    return preferred.distance(nodes - {away} | {to}) - preferred.distance(nodes)
 
 
 def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -> Crowding:

@@ -222,6 +222,14 @@ class View:
         """Whether balancing by count or size may move the shard. Recently scattered shards stay in place."""
         return self.is_stable(shard) and self._pinned_until.get(shard, 0.0) <= self.now
 
+    def is_followed_by(self, leader: str, other: str) -> bool:
+        """Whether `other` holds a shard that `leader` leads. With few replica sets, most nodes do not."""
+        return not self.leaders[leader].keys().isdisjoint(self.replicas[other].keys())
+
+    def is_loaded(self) -> bool:
+        """Whether any node has enough load for it to be balanced."""
+        return max(self.load.values(), default=0) >= self.thresholds.load_ignored
+
     def rests(self, shard: int) -> bool:
         """Whether repair and drain are backing off after a failure."""
         return self._backoff_until.get(shard, 0.0) > self.now
@@ -240,6 +248,10 @@ class View:
 
     def has_room(self) -> bool:
         return len(self.running) < self.thresholds.operators_max
+
+    def has_room_for_two_transfers(self) -> bool:
+        limits = self.thresholds
+        return self.transfers + 2 <= limits.transfers_max and len(self.running) + 2 <= limits.operators_max
 
     def shares(self) -> dict[str, float]:
         """Return each node's target fraction of all replicas, by capacity, zone and host.
@@ -261,7 +273,12 @@ class View:
         return self._shares
 
     def preferred(self, count: int) -> ReplicaSets:
-        """The sets of nodes on which shards with `count` replicas should live. They change only with the nodes."""
+        """The sets of nodes on which shards with `count` replicas should live. They change only with the nodes.
+
+        Without the `regroup` setting there are none, so all sets are equally distant.
+        """
+        if not self.thresholds.regroup:
+            return ReplicaSets(())
         staying = self.shares()
         if count not in self._preferred:
             zones = {node: self._staying[node][0] for node in staying}

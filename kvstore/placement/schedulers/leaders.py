@@ -47,14 +47,16 @@ def balance_leaders(view: View) -> Iterator[Plan]:
 
 def _next(view: View) -> list[Plan]:
     counts = leader_counts(view)
-    pairs = list(islice(_uneven(view, counts), PAIRS_MAX))
-    for source, target, reason in pairs:
+    peers = (pair for pair in _uneven(view, counts) if view.is_followed_by(*pair[:2]))
+    for source, target, reason in islice(peers, PAIRS_MAX):
         if plan := _transfer(view, source, target, reason):
             return [plan]
-    if view.transfers + 2 > view.thresholds.transfers_max or len(view.running) + 2 > view.thresholds.operators_max:
+    if not view.has_room_for_two_transfers():
         return []
-    for source, target, reason in pairs[:DETOURS_MAX]:  # in a larger cluster, the two often share no shard
+    for source, target, reason in islice(_uneven(view, counts), DETOURS_MAX):
         for between in sorted(counts.keys() - {source, target}):
+            if not view.is_followed_by(source, between):
+                continue
             onward = _transfer(view, between, target, reason)
             if onward and (first := _transfer(view, source, between, reason)):
                 return [onward, first]

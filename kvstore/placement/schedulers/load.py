@@ -31,21 +31,21 @@ SHARDS_MAX = 100  # hottest shards considered per node
 
 def balance_load(view: View) -> Iterator[Plan]:
     while view.has_room() and view.transfers < view.thresholds.transfers_max:
-        plan = _next(view)
-        if plan is None:
+        plans = _next(view)
+        if not plans:
             return
-        yield plan
+        yield from plans
 
 
-def _next(view: View) -> Plan | None:
+def _next(view: View) -> list[Plan]:
     nodes = view.leading()
     if len(nodes) < 2:
-        return None
+        return []
     mean = sum(view.load[node] for node in nodes) / len(nodes)
     source = max(nodes, key=lambda node: (view.load[node], node))
     limit = mean + max(view.thresholds.load_tolerance * mean, view.thresholds.load_ignored)
     if view.load[source] <= limit:
-        return None
+        return []
     margin = MARGIN * mean
     hottest = sorted((view.shards[one] for one in view.leaders[source]), key=lambda one: (-one.load, one.id))
     least = (view.load[source] - mean) / MOVES_MAX
@@ -56,7 +56,7 @@ def _next(view: View) -> Plan | None:
     return _transfer(view, hottest, source, margin, reason) or _move(view, hottest, source, margin, reason)
 
 
-def _transfer(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> Plan | None:
+def _transfer(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> list[Plan]:
     options = []
     for shard in hottest:
         for node in shard.voters:
@@ -67,13 +67,12 @@ def _transfer(view: View, hottest: list[ShardView], source: str, margin: float, 
     for _gained, shard_id, to in sorted(options)[:OPTIONS_MAX]:
         shard = view.shards[shard_id]
         plan = transfer(view, shard, to=to, kind=Kind.LOAD, reason=reason)
-        chosen = _with_room(view, plan, shard, source, to)
-        if chosen is not None:
+        if chosen := _with_room(view, plan, shard, source, to):
             return chosen
-    return None
+    return []
 
 
-def _move(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> Plan | None:
+def _move(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> list[Plan]:
     """Move a follower of a hot shard to an idle node, and make it the leader."""
     numbers = replica_distances(view)
     idle = sorted(view.serving(), key=lambda node: (view.load[node.id], node.id))
@@ -92,10 +91,9 @@ def _move(view: View, hottest: list[ShardView], source: str, margin: float, reas
                 )
                 nodes = (*(one for one in shard.nodes if one != away), node.id)
                 plan = make_plan(view, shard, Kind.LOAD, list(steps), nodes, node.id, reason)
-                chosen = _with_room(view, plan, shard, source, node.id)
-                if chosen is not None:
+                if chosen := _with_room(view, plan, shard, source, node.id):
                     return chosen
-    return None
+    return []
 
 
 def _least_needed(view: View, shard: ShardView, source: str, to: str, numbers: dict[str, Distance]) -> str | None:
@@ -110,20 +108,24 @@ def _least_needed(view: View, shard: ShardView, source: str, to: str, numbers: d
     return min(candidates, key=lambda one: (crowding_after(view, shard, away=one, to=to), one), default=None)
 
 
-def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: str) -> Plan | None:
+def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: str) -> list[Plan]:
     """Return the plan if leader counts stay in bounds. Otherwise make room by transferring an idle shard's
-    leadership to the source or off the target, provided that this costs less than the plan gains."""
+    leadership to the source or off the target, provided that this costs less than the plan gains.
+
+    Both begin together. Otherwise a less busy shard could take the room, and be exchanged again without end.
+    """
     least, most = leader_bounds(view)
     counts = leader_counts(view)
     cost_max = shard.load * _gain(view, shard, source, target) / 2
     if counts[source] - 1 < least:
         givers = [node for node in counts if node != source and counts[node] - 1 >= least]
+        givers = [target] if counts[target] + 1 > most else [one for one in givers if view.is_followed_by(one, source)]
         receivers = {source}
     elif counts[target] + 1 > most:
         givers = [target]
         receivers = {node for node in counts if node != source and counts[node] + 1 <= most}
     else:
-        return plan
+        return [plan]
     for giver in sorted(givers, key=lambda node: (node != target, -counts[node], node))[:GIVERS_MAX]:
         candidates = [
             view.shards[one]
@@ -134,8 +136,9 @@ def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: st
             for to in sorted(receivers.intersection(one.voters)):
                 if one.load * (view.load[to] - view.load[giver] + one.load) < cost_max and one.leader == giver:
                     reason = f"in exchange for a busier shard: {plan.reason}"
-                    return transfer(view, one, to=to, kind=Kind.LOAD, reason=reason)
-    return None
+                    exchange = transfer(view, one, to=to, kind=Kind.LOAD, reason=reason)
+                    return [exchange, plan] if view.has_room_for_two_transfers() else [exchange]
+    return []
 
 
 def _load_of(shard: ShardView) -> tuple[int, int]:

@@ -38,14 +38,12 @@ class _Move(NamedTuple):
 
 
 def regroup(view: View) -> Iterator[Plan]:
-    if view.unhealthy.keys() - view.running.keys():
-        return
-    strays = [nodes for nodes in view.sets if nodes not in view.preferred(len(nodes)).sets]
-    if not strays:
+    if not view.thresholds.regroup or view.unhealthy.keys() - view.running.keys():
         return
     search = _Search(view)
     operators_max = min(view.thresholds.operators_max, max(2, view.thresholds.operators_max // OPERATORS_DIVISOR))
-    candidates = (shard for nodes in _rotated(view, strays) for shard in search.shards_on(nodes))
+    strays = (nodes for nodes in _rotated(view, list(view.sets)) if nodes not in view.preferred(len(nodes)).sets)
+    candidates = (shard for nodes in strays for shard in search.shards_on(nodes))
     for stray in islice(candidates, STRAYS_MAX):
         if len(view.running) + 2 > operators_max:
             return
@@ -58,11 +56,7 @@ def regroup(view: View) -> Iterator[Plan]:
 class _Search:
     def __init__(self, view: View) -> None:
         self._view = view
-        self._is_loaded = max(view.load.values(), default=0) >= view.thresholds.load_ignored
-        self._sets_of: dict[str, list[Nodes]] = {}
-        for nodes in view.sets:
-            for node in nodes:
-                self._sets_of.setdefault(node, []).append(nodes)
+        self._is_loaded = view.is_loaded()
 
     def shards_on(self, nodes: Nodes) -> list[ShardView]:
         view = self._view
@@ -100,7 +94,7 @@ class _Search:
 
     def _returns(self, move: _Move) -> Iterator[_Move]:
         """Moves in the opposite direction that take their shard no further from a preferred set."""
-        sets = [nodes for nodes in self._sets_of.get(move.to, ()) if move.away not in nodes]
+        sets = [nodes for nodes in self._view.sets if move.to in nodes and move.away not in nodes]
         candidates = (shard for nodes in _rotated(self._view, sets) for shard in self.shards_on(nodes))
         for shard in islice(candidates, PARTNERS_MAX):
             back = _Move(shard, move.to, move.away)

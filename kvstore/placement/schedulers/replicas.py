@@ -2,6 +2,7 @@
 
 Invariant: a move brings both nodes closer to their shares and never worsens the spread; a move for bytes keeps the
            counts in bounds. The sum of squared deviations therefore falls with each move, and balancing converges.
+Invariant: under load, a busy shard moves only its followers. The load scheduler may have chosen its leader's node.
 """
 
 from __future__ import annotations
@@ -64,10 +65,9 @@ def in_bounds(numbers: dict[str, Distance], *, away: str, to: str, slack: float 
 def balance_replicas(view: View) -> Iterator[Plan]:
     """Balance counts, preferring shards whose size also improves the byte balance."""
     while view.has_room():
-        numbers = replica_distances(view)
+        numbers, sizes = replica_distances(view), byte_distances(view)
         plan = None
         for source, target in _pairs(view, numbers, gap=1.0):
-            sizes = byte_distances(view)
             moves = max(1.0, (source.excess - target.excess) / 2)
             best = max(0.0, (sizes[source.node].excess - sizes[target.node].excess) / 2 / moves)
             reason = f"replica count relative to target: {view.name(source.node)} {source.excess:+.0f}, "
@@ -136,7 +136,7 @@ def _move(
     """Move one replica from `away` to `to`, preferring few replica sets, a size near `best_bytes`, and a follower."""
     if view.receiving[to] >= view.thresholds.receiving_max:
         return None
-    there = view.replicas[to]
+    there, is_loaded = view.replicas[to], view.is_loaded()
 
     def rank(shard: ShardView) -> tuple[int, bool]:
         return int(abs(shard.data_bytes - best_bytes) / SIZE_STEP), shard.leader == away
@@ -146,6 +146,8 @@ def _move(
         for shard in view.replicas[away]
         if shard not in there and bytes_min <= (known := view.shards[shard]).data_bytes < bytes_max
     ]
+    if is_loaded:
+        candidates = [one for one in candidates if not (one.load and one.leader == away and len(one.voters) > 1)]
     tried = 0
     for shard in movable(view, candidates, away=away, to=to, rank=rank):
         if not view.may_balance(shard.id) or not can_send(view, shard):
