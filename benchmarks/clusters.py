@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -23,6 +24,7 @@ from kvstore.testing.process_cluster import ProcessCluster
 
 FIXED_SHARDS = {"rebalance": False, "split_load": 1_000_000_000, "split_bytes": 4096 << 20}
 FAST_MOVES = {"receiving_max": 16, "sending_max": 16, "transfers_max": 64, "rest_seconds": 1}  # during setup only
+AT_REST_SECONDS = 3.0
 TIMEOUT_SECONDS = 90.0
 POLL_SECONDS = 0.2  # polling costs the nodes time that the measurement would be charged for
 META_SHARD = 1
@@ -137,6 +139,29 @@ async def spread(cluster: ProcessCluster, count: int, keys: int) -> None:
     await configure(cluster, rebalance=False)
     await wait_for(partial(shards, cluster))
     await configure(cluster, **{name: getattr(Thresholds(), name) for name in FAST_MOVES})
+
+
+async def finish_balancing(run: Run, cluster: ProcessCluster) -> None:
+    """`spread` stops at a rough balance. This lets placement run until it has started nothing for a while."""
+    last_id, since = 0, time.monotonic()
+
+    async def is_at_rest() -> bool:
+        nonlocal last_id, since
+        operators = await cluster.ask("n1", "GET", "/v1/operators")
+        newest = max((one["id"] for one in operators), default=0)
+        if newest != last_id or any(one["state"] == "running" for one in operators):
+            last_id, since = newest, time.monotonic()
+        return time.monotonic() - since >= (0 if run.scale == "smoke" else AT_REST_SECONDS)
+
+    await configure(cluster, rebalance=True, **FAST_MOVES)
+    await wait_for(is_at_rest)
+    await configure(cluster, rebalance=False, **{name: getattr(Thresholds(), name) for name in FAST_MOVES})
+    await wait_for(partial(shards, cluster))
+
+
+async def replica_sets(cluster: ProcessCluster) -> Counter[frozenset[str]]:
+    """The number of data shards on each set of nodes."""
+    return Counter(frozenset(one["node"] for one in row["replicas"]) for row in await shards(cluster))
 
 
 async def place_leaders(cluster: ProcessCluster, names: Sequence[str]) -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 import platform
 import re
+import sys
+import sysconfig
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -88,6 +90,7 @@ class Conditions(msgspec.Struct, frozen=True):
     file_system: str
     python: str
     load_average: float  # before the subject started
+    python_build: str = ""  # if known
 
     @classmethod
     def now(cls, folder: Path, scale: str, etcd: str | None) -> Conditions:
@@ -103,13 +106,22 @@ class Conditions(msgspec.Struct, frozen=True):
             file_system=file_system(folder),
             python=platform.python_version(),
             load_average=round(os.getloadavg()[0], 1),
+            python_build=_python_build(),
         )
 
     def markdown(self) -> str:
         scale = "" if self.scale == "full" else f", {self.scale} run"
         etcd = f", etcd {self.etcd}" if self.etcd else ""
         machine = f"{self.cores} cores ({self.processor}), {self.memory_gib} GiB, {self.file_system}"
-        return f"*{self.date}{scale}: kvstore {self.kvstore}{etcd}; {machine}.*"
+        python = f"{self.python_build} Python {self.python}".strip()
+        return f"*{self.date}{scale}: kvstore {self.kvstore} on {python}{etcd}; {machine}.*"
+
+
+def _python_build() -> str:
+    """A distribution's build is only named, because Debian's is optimized without recording that."""
+    if sys.base_prefix == "/usr":
+        return platform.freedesktop_os_release()["NAME"].split()[0] + "'s"
+    return "optimized" if "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") else "unoptimized"
 
 
 class Result(msgspec.Struct):

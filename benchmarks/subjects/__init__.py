@@ -26,6 +26,7 @@ from benchmarks.subjects import (
     memory,
     nodes,
     overload,
+    repair,
     snapshots,
     throughput,
     transactions,
@@ -50,7 +51,8 @@ SUBJECTS = {
         etcd_api.measure, 165, "the same gRPC requests to both stores", uses_etcd=True, uses_h2load=True
     ),
     "scale": Subject(throughput.scale, 125, "more shards, nodes and clients"),
-    "nodes": Subject(nodes.measure, 85, "a model of scaling out, and forwarded requests", uses_h2load=True),
+    "nodes": Subject(nodes.measure, 240, "a model of scaling out, and forwarded requests", uses_h2load=True),
+    "repair": Subject(repair.measure, 100, "replacing a lost node, beside release 0.4.0"),
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
     "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
     "overload": Subject(overload.measure, 50, "ten times capacity"),

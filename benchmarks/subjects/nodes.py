@@ -7,13 +7,13 @@ estimate what the cluster could serve if each node had a core of its own.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
+from typing import NamedTuple
 
 from benchmarks import clusters, etcd, h2load
 from benchmarks.load import WARMUP_SECONDS, closed_loop, cpu_seconds, key_of, native_call, scattered_keys
-from benchmarks.report import Table
+from benchmarks.report import Table, middle, ratio
 from benchmarks.run import Run
 from benchmarks.subjects import etcd_api
 from kvstore.testing.process_cluster import ProcessCluster
@@ -21,57 +21,65 @@ from kvstore.testing.process_cluster import ProcessCluster
 SHARDS_PER_NODE = 4
 CALLERS_PER_THREE_NODES = 256
 KEYS_PER_NODE = 2_000
-BALANCE_SECONDS_MAX = 8.0
 TICK_SECONDS = 0.01  # the resolution of CPU time
 HIBERNATION_SECONDS = 4.5  # until shards that are only read stop their heartbeats
 REQUESTS = {"Get": (etcd.RANGE, etcd_api.GET), "Txn": (etcd.TXN, etcd_api.UPDATE)}
 
 
+class Shape(NamedTuple):
+    nodes: int
+    copies: int = 1  # separate clusters show what sharing the cores alone costs
+    regroup: bool = True
+
+    @property
+    def label(self) -> str:
+        label = str(self.nodes) if self.copies == 1 else f"{self.copies} separate clusters of {self.nodes}"
+        return label if self.regroup else f"{label}, `regroup=false`"
+
+
 async def measure(run: Run) -> list[Table]:
-    model = Table(["Nodes", "Gets per CPU-second", "Ratio", "Puts per CPU-second", "Ratio"])
-    shapes = [(1, 3), (1, 4), (2, 3)] if run.scale == "smoke" else [(1, 3), (1, 6), (1, 9), (3, 3)]
-    rates = {shape: await _rates(run, *shape) for shape in shapes}
-    for (copies, nodes), (gets, puts) in rates.items():
-        label = nodes if copies == 1 else f"{copies} separate clusters of {nodes}"
-        model.add(label, gets, gets / rates[1, 3][0], puts, puts / rates[1, 3][1])
+    model = Table(["Nodes", "Replica sets", "Gets per CPU-second", "Ratio", "Puts per CPU-second", "Ratio"])
+    shapes = [Shape(3), Shape(6), Shape(9), Shape(9, regroup=False), Shape(3, copies=3)]
+    if run.scale == "smoke":
+        shapes = [Shape(3), Shape(4, regroup=False), Shape(3, copies=2)]
+    async with AsyncExitStack() as stack:
+        sides = {shape.label: await _start(run, stack, shape) for shape in shapes}
+        await asyncio.sleep(0 if run.scale == "smoke" else HIBERNATION_SECONDS)
+        gets, puts = [
+            await run.alternate({label: partial(_rate, run, side, workload) for label, side in sides.items()})
+            for workload in ("get", "put")
+        ]
+        for label, side in sides.items():
+            sets = sum([len(await clusters.replica_sets(cluster)) for cluster in side])
+            figures = [(middle(rates[label]), ratio(rates[label], rates["3"])) for rates in (gets, puts)]
+            model.add(label, sets, *figures[0], *figures[1])
     return [model, await _forwarding(run)]
 
 
-async def _rates(run: Run, copies: int, nodes: int) -> tuple[float, float]:
-    """Gets and puts per CPU-second of the busiest node. Separate clusters show what sharing the cores alone costs."""
-    keys, smoke = nodes * run.size(KEYS_PER_NODE, 100), run.scale == "smoke"
+def _keys(run: Run, cluster: ProcessCluster) -> int:
+    return len(cluster.nodes) * run.size(KEYS_PER_NODE, 100)
 
+
+async def _start(run: Run, stack: AsyncExitStack, shape: Shape) -> list[ProcessCluster]:
     async def prepare(cluster: ProcessCluster) -> None:
-        await clusters.spread(cluster, nodes * run.size(SHARDS_PER_NODE, 1), keys)
-        await _finish_balancing(cluster, 0 if smoke else BALANCE_SECONDS_MAX)
-        await clusters.fill(cluster, keys)
+        await clusters.configure(cluster, regroup=shape.regroup)
+        await clusters.spread(cluster, shape.nodes * run.size(SHARDS_PER_NODE, 1), _keys(run, cluster))
+        await clusters.finish_balancing(run, cluster)  # one leader more would decide which node is the busiest
+        await clusters.fill(cluster, _keys(run, cluster))
 
-    async def rate(workload: str, seconds: float) -> float:
-        loads = [_load(cluster, workload, keys, seconds) for cluster in all_clusters]
-        if workload == "put":
-            loads = [clusters.with_flush(one, seconds, load) for one, load in zip(all_clusters, loads, strict=True)]
-        counts, busiest = zip(*await asyncio.gather(*loads), strict=True)
-        return float(sum(counts) / max(busiest))
-
-    async with AsyncExitStack() as stack:
-        all_clusters = [await stack.enter_async_context(clusters.kvstore(run, nodes)) for _ in range(copies)]
-        await asyncio.gather(*map(prepare, all_clusters))
-        await asyncio.sleep(0 if smoke else HIBERNATION_SECONDS)
-        seconds = run.seconds(writes=True)
-        return await rate("get", 0.6 * seconds), await rate("put", seconds)
+    started = [await stack.enter_async_context(clusters.kvstore(run, shape.nodes)) for _ in range(shape.copies)]
+    await asyncio.gather(*map(prepare, started))
+    return started
 
 
-async def _finish_balancing(cluster: ProcessCluster, seconds: float) -> None:
-    """`spread` stops at a rough balance, but one leader more would decide which node is the busiest."""
-
-    async def even() -> bool:
-        return set(Counter(row["leader"] for row in await clusters.shards(cluster)).values()) == {SHARDS_PER_NODE}
-
-    await clusters.configure(cluster, rebalance=True, **clusters.FAST_MOVES)
-    with suppress(TimeoutError):
-        await asyncio.wait_for(clusters.wait_for(even), seconds)
-    await clusters.configure(cluster, rebalance=False)
-    await clusters.wait_for(partial(clusters.shards, cluster))
+async def _rate(run: Run, side: list[ProcessCluster], workload: str) -> float:
+    """Operations per CPU-second of the busiest node."""
+    seconds = run.seconds(writes=True) * (1 if workload == "put" else 0.6)
+    loads = [_load(cluster, workload, _keys(run, cluster), seconds) for cluster in side]
+    if workload == "put":
+        loads = [clusters.with_flush(one, seconds, load) for one, load in zip(side, loads, strict=True)]
+    counts, busiest = zip(*await asyncio.gather(*loads), strict=True)
+    return float(sum(counts) / max(busiest))
 
 
 async def _load(cluster: ProcessCluster, workload: str, keys: int, seconds: float) -> tuple[int, float]:
