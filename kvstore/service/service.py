@@ -340,8 +340,8 @@ class Service:
             frame = _write_frame(operations, timeout_ms, session, low, stamp, request)
         try:
             if (refused := overloaded(replica, frame)) is None:
-                checked = self._checked(route.keyspace, operations, frame)
                 self._admit(route.keyspace, operations, frame)
+                checked = self._checked(route.keyspace, operations, frame)  # only now has the frame its leases' owners
         except KVError as error:
             refused = _refusal(frame, error)
         if refused is not None:

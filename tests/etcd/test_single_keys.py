@@ -13,7 +13,7 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed, varint
 from kvstore.api.etcd.ordering import serialize
 from kvstore.api.etcd.rpc import Call, RpcError
-from kvstore.base.errors import Code, KVError, Unavailable
+from kvstore.base.errors import Code, KVError
 from kvstore.operations import Get, Put
 from kvstore.operations.etcd import KeyValue
 from kvstore.operations.leases import GrantLease
@@ -113,19 +113,6 @@ def test_an_unknown_outcome_stays_unknown_when_no_time_is_left(monkeypatch):
         with pytest.raises(KVError) as raised:
             await resume(0)
         assert not raised.value.definite
-
-    run(scenario, nodes=1)
-
-
-def test_a_refusal_by_the_gate_is_final_even_if_it_is_temporary(monkeypatch):
-    def refuse(*_, **__):
-        raise Unavailable("the policy is not loaded yet")
-
-    async def scenario(world):
-        with monkeypatch.context() as patch:
-            patch.setattr(Gate, "admit", refuse)
-            answer = await submitted(world.cluster.machines["n1"].node.service, Put(0, b"k", b""))
-        assert (answer.code, answer.definite) == (Code.UNAVAILABLE, True)
 
     run(scenario, nodes=1)
 

@@ -128,7 +128,7 @@ async def test_authentication_is_turned_on_node_by_node():
         assert [await api.status("", "PUT", KEY, node=node) for node in cluster.nodes] == [401] * 3
 
 
-async def test_a_fast_path_retry_passes_the_gate_as_the_same_caller(monkeypatch, principals):
+async def test_the_fast_path_does_not_continue_past_a_temporary_refusal_of_the_gate(monkeypatch, principals):
     admit, errors = Gate.admit, []
 
     def refuse_once(*arguments, **options):
@@ -140,6 +140,7 @@ async def test_a_fast_path_retry_passes_the_gate_as_the_same_caller(monkeypatch,
     async with secured() as api:
         for who, status in (("reader", 403), ("writer", 200)):
             errors.append(Unavailable())
+            assert await api.status(who, "DELETE", KEY) == 503
             assert await api.status(who, "DELETE", KEY) == status
         assert principals == ["writer"]
 
