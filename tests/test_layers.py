@@ -144,7 +144,11 @@ def test_scheduling_is_pure() -> None:
     assert paths
     for path in paths:
         for module in _imports(path) - base:
-            pure = module.startswith(PURE_PLACEMENT) or module.split(".")[0] in PURE_STDLIB | {"heapq", "msgspec"}
+            pure = module.startswith(PURE_PLACEMENT) or module.split(".")[0] in PURE_STDLIB | {
+                "functools",
+                "heapq",
+                "msgspec",
+            }
             assert pure, f"{path} imports {module}"
 
 

@@ -35,7 +35,7 @@ def with_new_driver(cluster):
     return successor
 
 
-@pytest.mark.parametrize(("nodes", "sets"), [(3, 1), (4, 4), (6, 2), (7, 5), (9, 3), (10, 6), (30, 10)])
+@pytest.mark.parametrize(("nodes", "sets"), [(0, 0), (2, 1), (3, 1), (4, 4), (6, 2), (7, 5), (9, 3), (10, 6), (30, 10)])
 def test_equal_nodes_form_as_many_separate_sets_as_they_can(nodes, sets):
     assert len(scattered(nodes, 0).view.preferred(3).sets) == sets
 

@@ -55,7 +55,7 @@ def choose_sets(
     usable = [nodes for nodes in held if nodes <= parts.keys()]
     known = nlargest(KNOWN_PER_NODE * len(parts), usable, key=held.__getitem__)
     chosen: list[Nodes] = []
-    while rest.shards > NOISE:
+    while parts and rest.shards > NOISE:
         rooms = rest.rooms([*known, *rest.possible_sets()])
         if not rooms:
             break  # only rounding errors are left

@@ -56,23 +56,8 @@ class Sink(Protocol):
 
 class Watcher:
     __slots__ = (
-        "_buffers",
-        "caller",
-        "closed",
-        "credit",
-        "cursor",
-        "expect",
-        "frontier",
-        "held",
-        "latest",
-        "on_close",
-        "on_ready",
-        "position",
-        "request",
-        "sink",
-        "size",
-        "wakes_task",
-        "weight",
+        "_buffers", "caller", "closed", "credit", "cursor", "expect", "frontier", "held", "latest", "on_close",
+        "on_ready", "position", "request", "sink", "size", "wakes_task", "weight",
     )  # fmt: skip
 
     def __init__(
