@@ -484,6 +484,7 @@ class PlacementDriver:
         plan = take_off(self.view, known, node)
         if plan is None:
             return 0, known.conf
+        self.view.keep(shard)  # or balancing could bring the replica back before the caller has seen it leave
         begun = self.controller.begin(plan)
         self._start_step(begun)
         return begun.id, None

@@ -500,6 +500,15 @@ async def test_a_replica_is_taken_off_on_request(offices: list[Office]) -> None:
     assert "b" not in {place.node for place in places}
 
 
+async def test_regrouping_does_not_bring_back_a_replica_that_was_taken_off(offices: list[Office]) -> None:
+    placement_service = office_of(offices, ["abc"], "abcdef")
+    await placement_service.second()
+    operator, _ = placement_service.driver.take_off(2, "b", 0)
+    await placement_service.seconds(12)
+    assert "b" not in {place.node for place in placement_service.leaders.shards[2].descriptor.replicas}
+    assert placement_service.driver.take_off(2, "b", operator)[0] == 0
+
+
 async def test_an_unrelated_operator_does_not_count_as_removing_a_replica(offices: list[Office]) -> None:
     placement_service = office_of(offices, ["abc"], "abcd")
     await placement_service.second()
