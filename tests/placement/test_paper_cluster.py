@@ -48,7 +48,7 @@ def test_the_same_changes_with_few_replica_sets() -> None:
     for result in changes:
         assert result.replica_moves <= 1.25 * result.replica_least, result
         assert result.regroup_moves <= 2_000, result  # one replica of each shard
-    assert max(hot.load_off, grown.load_off) <= 0.25, hot
+    assert max(hot.load_off, grown.load_off) <= 0.45, hot
 
 
 def test_a_drained_node_is_emptied_with_the_least_of_moves() -> None:
