@@ -7,7 +7,7 @@ Each node is due a *part*: the fraction of the shards that it should hold. `choo
 gives it as many shards as it can without making the remaining parts impossible to place.
 
 Invariant: a set has each zone's and host's part of its replicas, rounded up or down, so it is spread as the parts are.
-Invariant: each step uses up the room of a node, host or zone for good, which bounds the number of sets.
+Invariant: each step permanently uses up the room of a node, host or zone, which bounds the number of sets.
 Invariant: sets that already hold their shards are taken first, so a new driver keeps its predecessor's choice.
 """
 

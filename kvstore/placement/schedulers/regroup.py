@@ -5,7 +5,7 @@ A single move often puts a node's replica count out of bounds. Two shards then e
 Invariant: each move or exchange lowers the total distance of the shards from the preferred sets, so it converges.
 Invariant: it gives no other scheduler a reason to move: counts and bytes stay in bounds, the spread is kept, and while
            load is being balanced, no shard with any load loses its leader.
-Invariant: it begins only between nodes that copy nothing else, and never while a shard needs repair.
+Invariant: it begins only between nodes that copy nothing else, and never while a shard waits for its repair to begin.
 """
 
 from __future__ import annotations
