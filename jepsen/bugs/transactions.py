@@ -14,6 +14,12 @@ _OVERLAPPING = {
     "eager_resolver": False,
 }
 """Slow links make commits overlap."""
+_LATE_RESOLVE = Edit(
+    "kvstore.service.commit.coordinator:_Commit._clean_up",
+    "await self._cleaner.finish(",
+    "await asyncio.sleep(0.3)\n    await self._cleaner.finish(",
+)
+"""Lengthens the time between an early response and the last shard's writes."""
 
 BUGS = (
     Bug(
@@ -61,6 +67,30 @@ BUGS = (
             ),
         ),
         world=Store("txn-bank", (), {**_OVERLAPPING, "eager_resolver": True}),
+    ),
+    Bug(
+        name="answer-before-decision",
+        says="A commit that needs no results is acknowledged once it is prepared, although it can still be aborted.",
+        seen="classic",
+        patches=(
+            Edit(
+                "kvstore.service.commit.coordinator:_Commit._decide",
+                "attempt = decide.attempt",
+                "attempt = decide.attempt\n"
+                "    if not self._txn.results:\n"
+                "        sent = asyncio.gather(self._ask_anchor(decide), return_exceptions=True)\n"
+                "        self._shards.spawn(asyncio.wait([sent]))\n"
+                "        return TxnDone(decide.result.failed, [])",
+            ),
+        ),
+        world=Store("txn-append", (), {**_OVERLAPPING, "eager_resolver": True}),
+    ),
+    Bug(
+        name="read-misses-decided-commit",
+        says="A read ignores locks, so it misses a commit that was acknowledged before its shard applied it.",
+        seen="classic",
+        patches=(Edit("kvstore.state.reader:read", "if results is None or not executor.locks.parts:", "if True:"),),
+        world=Store("txn-append", (), _OVERLAPPING, ground=(_LATE_RESOLVE,)),
     ),
     Bug(
         name="renewal-lost-to-expiry",

@@ -68,7 +68,7 @@ class TxnAppend(CrossShard):
 
     async def _execute(self, client: Client, method: str, steps: list[Step]) -> list[Step]:
         if method == "transact":
-            return await client.transact(partial(_run_steps, steps))
+            return await client.transact(partial(_run_steps, steps), wait_applied=len(steps) % 2 == 0)
         if method == "batch":
             keys = [key for f, key, _ in steps if f == "append"]
             before = dict(zip(keys, await self.read(client, "plain", keys), strict=True))

@@ -501,22 +501,40 @@ class Client:
     # -- transactions
     @overload
     async def transact(
-        self, fn: Callable[[Transaction], Awaitable[T]], *, fence: Fence | None = None, timeout: float | None = None
+        self,
+        fn: Callable[[Transaction], Awaitable[T]],
+        *,
+        fence: Fence | None = None,
+        wait_applied: bool = True,
+        timeout: float | None = None,
     ) -> T: ...
     @overload
     async def transact(
-        self, fn: Callable[[Transaction], T], *, fence: Fence | None = None, timeout: float | None = None
+        self,
+        fn: Callable[[Transaction], T],
+        *,
+        fence: Fence | None = None,
+        wait_applied: bool = True,
+        timeout: float | None = None,
     ) -> T: ...
     async def transact(
-        self, fn: Callable[[Transaction], Any], *, fence: Fence | None = None, timeout: float | None = None
+        self,
+        fn: Callable[[Transaction], Any],
+        *,
+        fence: Fence | None = None,
+        wait_applied: bool = True,
+        timeout: float | None = None,
     ) -> Any:
         """Run `fn(txn)` as a strictly serializable transaction, and return its result.
 
         `fn` runs again whenever its reads turn out to be stale, so it should have no other effects. If it raises,
         nothing is written. `timeout` covers all attempts, but does not interrupt `fn`. Raises Contention if conflicts
         use up that time, and FenceLost if `fence` no longer holds.
+
+        With `wait_applied=False`, a commit across shards returns once it is decided, one step sooner. Reads of
+        current data see its writes, but history and watches may get them just afterwards.
         """
-        return await run(Call(self._opened(), fence, timeout), fn)
+        return await run(Call(self._opened(), fence, timeout, wait_applied=wait_applied), fn)
 
     async def txn(
         self,

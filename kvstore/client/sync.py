@@ -325,10 +325,16 @@ class SyncClient:
 
     # -- transactions
     def transact(
-        self, fn: Callable[[SyncTransaction], T], *, fence: Fence | None = None, timeout: float | None = None
+        self,
+        fn: Callable[[SyncTransaction], T],
+        *,
+        fence: Fence | None = None,
+        wait_applied: bool = True,
+        timeout: float | None = None,
     ) -> T:
         """`fn` is a plain function, and runs in the calling thread."""
-        return run_blocking(Call(self._client._opened(), fence, timeout), self._open().thread, fn)
+        call = Call(self._client._opened(), fence, timeout, wait_applied=wait_applied)
+        return run_blocking(call, self._open().thread, fn)
 
     def txn(
         self,

@@ -53,8 +53,11 @@ def pause_seconds(conflicts: int, attempt: float, elapsed: float, timeout: float
 class Call:
     """Created on any thread. Its coroutines run on the client's event loop."""
 
-    def __init__(self, submitter: Submitter, fence: Fence | None, timeout: float | None) -> None:
+    def __init__(
+        self, submitter: Submitter, fence: Fence | None, timeout: float | None, *, wait_applied: bool = True
+    ) -> None:
         self.submitter = submitter
+        self._wait_applied = bool(wait_applied)
         self._fence = checked_fence(fence)
         self._timeout = submitter.seconds(timeout)
         self._began = self._attempt_began = submitter.loop.time()
@@ -143,7 +146,7 @@ class Call:
         txn = fenced(Txn(0, [*workspace.conditions()], workspace.operations() if raised is None else []), self._fence)
         if not txn.conditions and not txn.then:
             return True
-        txn.age = self._age
+        txn.age, txn.results = self._age, self._wait_applied
         try:
             done = await send(self.submitter, txn, self._time_left(), began=self._began)
         except Locked as error:  # definite: after a lost attempt, the dispatcher raises Timeout instead

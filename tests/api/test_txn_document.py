@@ -60,6 +60,12 @@ def test_a_mistake_is_named(section, entry, cause):
             parse(json.dumps({section: [entry]}).encode())
 
 
+def test_results_can_be_declined():
+    for parse in (from_rest, parse_txn):
+        for fields, wanted in ({}, True), ({"results": False}, False):
+            assert parse(json.dumps({"then": [{"op": "get", "key": "a"}], **fields}).encode()).results is wanted
+
+
 def test_fuzzed_input_is_refused_or_valid():
     rng, accepted = random.Random(1), 0
     values = [None, True, -1, 0, 3, 1 << 63, 1 << 70, 1e308, "", "get", "<", "\ud800", "k" * 5_000, [], [{}], {}]

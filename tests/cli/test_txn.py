@@ -16,6 +16,11 @@ def test_a_failed_compare_prints_the_else_branch_and_exits_with_4(ctl):
     assert "empty" in ctl.error("txn", exit_code=1)
 
 
+def test_a_transaction_without_results_prints_none(ctl):
+    assert ctl("txn", stdin=b'{"then": [{"op": "put", "key": "quiet", "value": "v"}], "results": false}').stdout == ""
+    assert ctl("get", "quiet").stdout.strip() == "v"
+
+
 def test_revoking_a_lease_deletes_its_key_and_ends_the_fence(ctl):
     lease = ctl("lease", "grant", "1h").stdout.strip()
     fence = f"{ctl.json('put', 'my lock', 'me', '--lease', lease)['revision']}:my%20lock"

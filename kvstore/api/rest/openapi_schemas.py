@@ -377,9 +377,16 @@ def _txn_schemas(limits: Limits) -> Json:
         _object({"items": _array(reference("KeyValue")), "more": flag}),
     )
     failed = {"type": ["integer", "null"], "description": "The index of the first condition that did not hold."}
+    wanted = {**flag, "description": "If false, no results are returned, and a commit across shards responds sooner."}
     return {
         "Txn": _object(
-            {}, {"compare": _array(reference("Compare"), reference("RangeIs")), "then": branch, "else": branch}
+            {},
+            {
+                "compare": _array(reference("Compare"), reference("RangeIs")),
+                "then": branch,
+                "else": branch,
+                "results": wanted,
+            },
         ),
         "Compare": _with_key({}, {**targets, "op": {"enum": list(OPERATORS)}}, _one_of(*targets)),
         "RangeIs": _object({"keys": _array(_with_key({"mod_revision": number}, {}))}, bounds),

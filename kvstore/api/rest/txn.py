@@ -36,6 +36,7 @@ from kvstore.operations import (
     BatchOperation,
     Mismatch,
     Txn,
+    TxnDone,
 )
 from kvstore.operations.batches import fenced, unfenced
 from kvstore.service.protocol import DataService
@@ -62,6 +63,7 @@ class TxnEndpoint:
         txn = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         txn.seq = session.seq
         done = unfenced(await call.write(fenced(txn, fence), session), fence)
+        done = done if txn.results else TxnDone(done.failed, [])  # within one shard, it has them anyway
         encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
         weight = result_weight(done)
         answer = await self._service.slices(keyspace).holding(weight).run(encoding)

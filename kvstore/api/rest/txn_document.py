@@ -42,6 +42,7 @@ class Document(msgspec.Struct, Generic[_C, _T], forbid_unknown_fields=True):
     compare: list[_C] = []
     then: list[_T] = []
     otherwise: list[_T] = msgspec.field(default_factory=list, name="else")
+    results: bool = True
 
 
 class BatchDocument(msgspec.Struct, Generic[_T], forbid_unknown_fields=True):
@@ -88,6 +89,7 @@ def txn_of(document: Document[Any, Any], limits: Limits) -> Steps[ops.Txn]:
         (yield from _each("compare", document.compare, _condition, TXN_READ_KEYS_MAX)),
         (yield from _each("then", document.then, _operation, TXN_OPERATIONS_MAX)),
         (yield from _each("else", document.otherwise, _operation, TXN_OPERATIONS_MAX)),
+        results=document.results,
     )
     ops.check_txn(txn, limits)
     return txn

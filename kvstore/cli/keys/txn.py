@@ -44,10 +44,12 @@ async def txn(target: Target, file: BinaryIO, fence: Fence | None) -> None:
         raise click.UsageError("name a FILE, or pipe the transaction to standard input")
     wanted = fenced(parse_txn(file.read(REQUEST_BYTES_MAX + 1)), fence)
     async with target.client() as client:
-        done = unfenced(await client.txn(wanted.conditions, wanted.then, wanted.otherwise), fence)
+        done = unfenced(
+            await client.txn(wanted.conditions, wanted.then, wanted.otherwise, results=wanted.results), fence
+        )
     if target.json:
         print_json(finish(done_document(done)))
-    else:
+    elif wanted.results:
         for operation, result in zip(
             wanted.then if done.failed is None else wanted.otherwise, done.results, strict=True
         ):
