@@ -120,8 +120,7 @@ def movable(
 
     @cache  # few sets hold many shards
     def cost(voters: tuple[str, ...]) -> int:
-        nodes, preferred = frozenset(voters), view.preferred(len(voters))
-        return preferred.distance(nodes - {away} | {to}) - preferred.distance(nodes)
+        return -view.preferred(len(voters)).gain(frozenset(voters), away, to)
 
     def order(shard: ShardView) -> tuple[object, ...]:
         regrouped = view.thresholds.regroup and shard.id != META_SHARD

@@ -45,6 +45,10 @@ class ReplicaSets:
         """How many replicas on these nodes have to move to reach a set, if the one on `keeping` stays."""
         return min([len(nodes - one) for one in self.near(nodes, keeping)], default=len(nodes))
 
+    def gain(self, nodes: Nodes, away: str, to: str, keeping: str | None = None) -> int:
+        """By how much moving one replica lowers the distance."""
+        return self.distance(nodes, keeping) - self.distance(nodes - {away} | {to}, keeping)
+
 
 def choose_sets(
     parts: Mapping[str, float], places: Mapping[str, tuple[str, str]], held: Mapping[Nodes, int]

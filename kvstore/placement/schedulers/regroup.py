@@ -103,9 +103,8 @@ class _Search:
                 yield back
 
     def _gain(self, move: _Move) -> int:
-        nodes, kept = frozenset(move.shard.voters), self._kept(move.shard)
-        preferred = self._view.preferred(len(nodes))
-        return preferred.distance(nodes, kept) - preferred.distance(nodes - {move.away} | {move.to}, kept)
+        shard, away, to = move
+        return self._view.preferred(len(shard.voters)).gain(frozenset(shard.voters), away, to, self._kept(shard))
 
     def _kept(self, shard: ShardView) -> str | None:
         return shard.leader if self._is_loaded and shard.load else None
