@@ -77,6 +77,7 @@ BATCH_TOO_LARGE: Final = Failure(
 )
 FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since no request exceeds 8 MiB
 _TIMED: Final = (TimedPut, TimedCas)
+_WRITES: Final = (Put, Delete, Cas)
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -229,8 +230,8 @@ class Executor:
             return self.are_simple((operation,)) or fits(operation, *self.user_bounds)
         match operation:
             case Batch():
-                prefix, start, end = self.prefix, self.start, self.end
-                return all(start <= prefix + inner.key < end for inner in operation.operations)
+                named = [inner.key for inner in operation.operations]
+                return not named or (self.start <= self.prefix + min(named) and self.prefix + max(named) < self.end)
             case DeleteRange() | Scan():
                 start, end = self.bounds(operation.start, operation.end)
                 return self.start <= start <= end <= self.end
@@ -274,8 +275,7 @@ class Executor:
     def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         """Write a full key, which must be in the shard. This is the hot path."""
         if ttl_ms or self.timers.elapsed or self.leases.has_keys:
-            self._record_lifetime(key, revision)
-            self._time(key, ttl_ms)
+            self._time(key, ttl_ms, may_be_leased=self._record_lifetime(key, revision))
         store, log = self.store, self.log
         if log is None:
             held = store.put_blind(key, value, revision)
@@ -305,20 +305,28 @@ class Executor:
         attached = self.leases.of_key(self.prefix + key) if self.leases.has_keys else None
         return attached.lease if attached else 0
 
-    def _record_lifetime(self, key: bytes, revision: int, *, expired: bool = False) -> None:
-        """Keep a key's TTL or lease for etcd's history and pinned snapshots, before this revision changes the key."""
-        if type(self.log) is EtcdChangeLog:
-            self.log.previous_lease = self.lease_of(key[KEYSPACE_PREFIX_BYTES:])
-        if self.log is not None and self.log.lifetimes is not None:
-            timer, attached = self.timers.get(key), self.leases.of_key(key)
-            left_ms = int(expired) if timer is None else max(1, timer.deadline(self.timers.elapsed, 0))
-            lifetime = left_ms, attached.lease if attached else 0
-            self.log.lifetimes.setdefault((key[KEYSPACE_PREFIX_BYTES:], revision), lifetime)
+    def _record_lifetime(self, key: bytes, revision: int, *, expired: bool = False) -> bool:
+        """Keep a key's TTL or lease for etcd's history and pinned snapshots, before this revision changes the key.
 
-    def _time(self, key: bytes, ttl_ms: int) -> None:
+        Returns False if it has seen that the key has no lease.
+        """
+        log = self.log
+        if log is None or (log.lifetimes is None and type(log) is not EtcdChangeLog):
+            return True
+        attached = self.leases.of_key(key)
+        lease = attached.lease if attached else 0
+        if type(log) is EtcdChangeLog:
+            log.previous_lease = lease
+        if log.lifetimes is not None:
+            timer = self.timers.get(key)
+            left_ms = int(expired) if timer is None else max(1, timer.deadline(self.timers.elapsed, 0))
+            log.lifetimes.setdefault((key[KEYSPACE_PREFIX_BYTES:], revision), (left_ms, lease))
+        return attached is not None
+
+    def _time(self, key: bytes, ttl_ms: int, *, may_be_leased: bool = True) -> None:
         """Restart a key's TTL, or remove it with 0. Either detaches the key from its lease."""
         if self.leases.has_keys:
-            self.leases.detach(key)
+            self.leases.detach(key, may_be_leased=may_be_leased)
         if ttl_ms:
             self.timers.start(key, ttl_ms, self.stamp)
         elif self.timers.elapsed:
@@ -403,8 +411,7 @@ class Executor:
     def remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
         self._undo.append((key, self.store.delete(key, 0 if self.log is None else len(old.value))))
-        self._record_lifetime(key, self.revision + 1)
-        self._time(key, 0)
+        self._time(key, 0, may_be_leased=self._record_lifetime(key, self.revision + 1))
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
 
@@ -465,12 +472,17 @@ class Executor:
         reads = self._batch_reads(operation)
         if not isinstance(reads, list):
             return reads
-        if refused := self.oversize([one for one in operation.operations if not isinstance(one, Get)]):
+        if refused := self.oversize([one for one in operation.operations if isinstance(one, _WRITES)]):
             return refused
         revision = self.revision + 1  # of the batch, if it changes anything
         results: list[int | Found | None] = []
         changed = False
         for inner in operation.operations:
+            if type(inner) is Put:  # an isinstance check that fails is slow for a Struct
+                self.write(self.prefix + inner.key, inner.value, revision)
+                results.append(revision)
+                changed = True
+                continue
             if isinstance(inner, Get):
                 results.append(reads[len(results)])
                 continue
@@ -498,7 +510,9 @@ class Executor:
         budget = self.budget
         for place, inner in enumerate(operation.operations):
             current = None
-            if isinstance(inner, Cas):
+            if type(inner) is Put:
+                pass
+            elif isinstance(inner, Cas):
                 old = self.store.get(self.prefix + inner.key)
                 if not _holds(inner, old):
                     self.budget -= len(old.value) if old is not None else 0

@@ -187,12 +187,13 @@ class Leases:
         if (found := self.of_key(key)) is not None:
             self._put(KEY_LEASES + key, key_lease_record(found.lease, revision))
 
-    def detach(self, key: bytes) -> None:
+    def detach(self, key: bytes, *, may_be_leased: bool = True) -> None:
+        """A caller that knows better saves a lookup, but must still call: the count is replicated state."""
         if self._uncounted and not self._attached:
             start, end = KEY_LEASES + self._shard.start, KEY_LEASES + self._shard.end
             pairs, _ = self._store.scan(start, end, limit=LEASE_PAGE_MAX, bytes_max=sys.maxsize)
             self._set_count(len(pairs), len(pairs) == LEASE_PAGE_MAX)
-        if (found := self.of_key(key)) is not None:
+        if may_be_leased and (found := self.of_key(key)) is not None:
             self._delete(KEY_LEASES + key)
             self._set_count(self._attached - 1, self._uncounted)
             self._unlist(self._home(found.lease), [key[KEYSPACE_PREFIX_BYTES:]], self.timers.serial)
