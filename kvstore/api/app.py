@@ -42,6 +42,7 @@ from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.routes import ROUTES, VALUE, Endpoints, Route
 from kvstore.api.stream.socket import STREAMS, StreamEndpoint
 from kvstore.base.limits import CONNECTIONS_MAX, ETCD_VALUE_BYTES_MAX, Limits
+from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
@@ -71,6 +72,7 @@ def build_app(
     dashboard_writes: bool = False,
     guard: BrowserGuard | None = None,
     authenticator: Authenticator | None = None,
+    long_work: LongWork | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> web.Application:
     """Build one node's application. `dashboard_writes` lets its dashboard edit; the API accepts writes regardless.
@@ -83,7 +85,7 @@ def build_app(
     refusals, in_flight = RefusalPace(), InFlight()
     streams = StreamEndpoint(
         service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now,
-        memory=memory,
+        memory=memory, long_work=long_work,
     )  # fmt: skip
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)

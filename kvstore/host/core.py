@@ -25,12 +25,11 @@ import msgspec
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.fair_queue import FairQueue
 from kvstore.base.health import Severity
-from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, BULK_READ_SHARE, SLICE_SECONDS
 from kvstore.host.batch_turns import FREE_BYTES, BatchTurns
 from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
-from kvstore.host.fair_turns import FairTurns
 from kvstore.host.hibernation import Hibernation
 from kvstore.host.lease_memory import LeaseMemory
 from kvstore.host.liveness import Liveness, PeerEvent
@@ -43,7 +42,6 @@ from kvstore.host.reads.shared_rounds import ALL_GROUPS
 from kvstore.host.result_trim import ResultTrim
 from kvstore.host.rollback import RollbackGuard
 from kvstore.host.upkeep import Upkeep
-from kvstore.replica import read_path
 from kvstore.replica.apply import Applier
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -91,9 +89,8 @@ class HostCore:
 
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
-        self._turns = FairTurns()
-        self._read_turns = FairTurns()
-        self._bulk_paused_at: float | None = None  # set while bulk reads are waiting
+        self._catching_up: FairQueue[int] = FairQueue()
+        self._queued: set[int] = set()  # the groups in it
         self.replicas: dict[int, Replica] = {}
         self.tombstones: dict[int, int] = {}  # group -> highest replica id that was removed here
         self.dirty: dict[int, Replica] = {}  # in the order in which they were marked
@@ -119,7 +116,7 @@ class HostCore:
         self.read_rounds = ReadRounds(self.liveness)
         self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
         self.gets = self.read_index.gets
-        self.applier = Applier()
+        self.applier = Applier(environment.clock)
         self.leadership_changed = False  # the shards led here, or their descriptors or terms; reset by the driver
         self.changed_routes: dict[int, None] = {}  # groups whose route may have changed; drained by the router
         self.peer_set = PeerSet(environment.node, linger_ms=2 * removal_linger_ms(config))
@@ -142,7 +139,6 @@ class HostCore:
         self.pacer.drop(group)
         self.environment.work.held.pop(group, None)
         self.environment.work.behind.pop(group, None)
-        self.environment.work.bulk_reading.pop(group, None)
         self.leadership_changed = True
         self.changed_routes[group] = None
         self.peer_set.drop(group, self.environment.clock.boot_ms())
@@ -374,7 +370,8 @@ class HostCore:
     @property
     def has_work(self) -> bool:
         """Whether another iteration is needed."""
-        return bool(self.dirty or self.environment.work.behind or self.environment.work.bulk_reading)
+        work = self.environment.work
+        return bool(self.dirty or self._queued or work.behind or work.bulk_reading)
 
     # -- output ----------------------------------------------------------------------------------------------------
 
@@ -451,9 +448,9 @@ class HostCore:
         began = perf()
         self.environment.slow.iteration_ms = now_ms
         committed = 0
-        self.environment.apply_left = APPLIED_PER_ITERATION_MAX
-        self.environment.apply_until = began + APPLY_SECONDS_MAX
-        self._catch_up(effects)
+        self.applier.begin_iteration(began)
+        if self._queued or self.environment.work.behind:
+            self._catch_up(effects)
         for replica, ready in effects.readys:
             if ready.committed:
                 committed += len(ready.committed)
@@ -469,46 +466,49 @@ class HostCore:
             metrics.apply_seconds.observe(perf() - began)
         if self._batch_turns.is_crowded:
             self._batch_turns.call_next()
-        self._serve_bulk_reads(effects)
-        for replica in effects.touched:
+        self._settle_all(effects.touched, now_ms)
+
+    def run_step(self, replica: Replica, step: Callable[[Replica], None]) -> None:
+        """Continue a replica's paused work between iterations."""
+        environment = self.environment
+        began = environment.clock.perf()
+        environment.slow.iteration_ms = now_ms = environment.clock.boot_ms()
+        self.applier.begin_iteration(began)
+        waiting = len(replica.committed)
+        step(replica)
+        if len(replica.committed) < waiting:
+            environment.metrics.apply_seconds.observe(environment.clock.perf() - began)
+        if replica.has_work and self.replicas.get(replica.group) is replica:
+            self.mark(replica)
+        if self._batch_turns.is_crowded:
+            self._batch_turns.call_next()
+        self._settle_all([replica], now_ms)
+
+    def _settle_all(self, replicas: list[Replica], now_ms: int) -> None:
+        for replica in replicas:
             if replica.reads.waiting and wants_round(replica):
                 self.read_rounds.want(replica)
             self._settle(replica, now_ms)
 
     def _catch_up(self, effects: Effects) -> None:
-        """Resume groups that ran out of budget, fairly. There may be hundreds, so those that this iteration cannot
-        reach are not touched."""
-        environment = self.environment
-        if not environment.work.behind:
-            return
-        waiting = [(group, self._keyspace_of(group)) for group in environment.work.behind]
-        for group in self._turns.order(waiting, lambda: environment.apply_left):
-            if not environment.may_apply():
-                break
-            environment.work.behind.pop(group, None)
+        """Resume the groups that an earlier iteration's bound left behind. Each keyspace gets an equal part of the
+        bound, so admission control shrinks the queues only of one that asks for more."""
+        behind, queue, applier = self.environment.work.behind, self._catching_up, self.applier
+        for group in behind:
+            if group not in self._queued:
+                self._queued.add(group)
+                queue.add(self.keyspace_of(group), group)
+        behind.clear()
+        while queue and applier.may_apply():
+            group, left = queue.pop(), applier.left
             self._resume_apply(effects, group)
+            if group in behind and not applier.may_apply():
+                queue.add(self.keyspace_of(group), group)  # before the charge, which an idle keyspace is spared
+            else:
+                self._queued.remove(group)
+            queue.charge(max(1, left - applier.left))
 
-    def _serve_bulk_reads(self, effects: Effects) -> None:
-        """Give the next slice to the keyspaces whose bulk reads have had the least time."""
-        environment, perf = self.environment, self.environment.clock.perf
-        environment.bulk_seconds_left = SLICE_SECONDS
-        if not environment.work.bulk_reading:
-            self._bulk_paused_at = None
-            return
-        if self._bulk_paused_at is not None:  # under load, iterations are long, and one slice each would starve them
-            earned = BULK_READ_SHARE * (perf() - self._bulk_paused_at)
-            environment.bulk_seconds_left = min(max(SLICE_SECONDS, earned), APPLY_SECONDS_MAX)
-        waiting = [(group, self._keyspace_of(group)) for group in environment.work.bulk_reading]
-        for group in self._read_turns.order(waiting, lambda: int(environment.bulk_seconds_left * 1e6)):
-            if environment.bulk_seconds_left <= 0:
-                break
-            del environment.work.bulk_reading[group]
-            replica = self.replicas[group]
-            read_path.serve_bulk(replica)
-            effects.touched.append(replica)
-        self._bulk_paused_at = perf()
-
-    def _keyspace_of(self, group: int) -> int:
+    def keyspace_of(self, group: int) -> int:
         replica = self.replicas.get(group)
         return 0 if replica is None or replica.state is None else replica.state.descriptor.keyspace
 

@@ -15,13 +15,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Protocol
 
 from kvstore.base.errors import NotLeader, Unavailable
 from kvstore.base.health import Vitals
-from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
 from kvstore.host.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import PERIOD_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
@@ -32,6 +30,7 @@ from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.liveness import PeerEvent
 from kvstore.host.outbox import Outbox
+from kvstore.host.paused_work import PausedWork, Step
 from kvstore.host.reads.rounds import ASK_ALL_MS
 from kvstore.host.repair import Repairs
 from kvstore.host.snapshots import Snapshots
@@ -40,12 +39,11 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import Answer, ReplyTo, Request, answered
 from kvstore.transport.protocol import GroupMessage, PeerTransport
-from raft import Role
+from raft import Message, Role
 
 logger = logging.getLogger(__name__)
 
 TRANSFER_SECONDS_MAX = 3.0
-APPLY_TURN = -1  # applying takes turns with long jobs like a keyspace of its own
 TIMER_SECONDS_MIN = 0.001  # the resolution of the event loop's timers
 
 
@@ -86,7 +84,7 @@ class HostDriver:
         self._campaign_handle: asyncio.TimerHandle | None = None
         self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
         self._pace_handle: asyncio.TimerHandle | None = None  # set while proposals are in flight
-        self._large_turn: asyncio.Future[None] | None = None  # set while large entries pause
+        self._paused = PausedWork(self.core, self._run_step)
         self._reads_scheduled = False
         self._repeat_handle: asyncio.TimerHandle | None = None  # set while ReadIndex rounds are in flight
         self._watchers: list[asyncio.Future[None]] = []  # woken after the next iteration
@@ -257,16 +255,26 @@ class HostDriver:
             assert self._transport is not None
             self._transport.send_removed(node, group, replica_id)
         self.core.apply(effects)
-        if self.environment.large_seconds_left <= 0 and self._large_turn is None:
-            self._large_turn = self.environment.long_work.turn(APPLY_TURN)
-            self._large_turn.add_done_callback(partial(self._on_large_turn, self.environment.clock.perf()))
         if self.core.commit_piggyback and self._commit_handle is None:
             self._commit_handle = self._loop.call_later(PERIOD_SECONDS, self._broadcast_commits)
         if self._pace_handle is None:
             self._arm_pace_timer()
+        self._after_apply(effects.snapshots)
+
+    def _run_step(self, replica: Replica, step: Step) -> None:
+        if self._closed:
+            return
+        with self._guard:
+            self.core.run_step(replica, step)
+            self._after_apply(())
+            if self.environment.work.held:  # the source of a merge may have caught up
+                self.schedule_iteration()
+
+    def _after_apply(self, snapshots: Sequence[tuple[Replica, Message]]) -> None:
         if self.core.applier.pending_children:
             self._create_children()
-        for replica, message in effects.snapshots:
+        self._paused.schedule()
+        for replica, message in snapshots:
             self.snapshots.send(replica, message)
         if self.core.strangers:
             self._admit_strangers()
@@ -290,14 +298,6 @@ class HostDriver:
         self._advance_reads()
         if self._watchers:
             self._wake_watchers()
-
-    def _on_large_turn(self, paused_at: float, _: object) -> None:
-        """Large entries get as much time as other work had during their pause, so a busy node does not starve them."""
-        self._large_turn = None
-        paused = self.environment.clock.perf() - paused_at
-        self.environment.large_seconds_left = min(max(SLICE_SECONDS, paused), APPLY_SECONDS_MAX)
-        if self.environment.work.behind:
-            self._run_iteration()
 
     def _arm_pace_timer(self) -> None:
         """One timer serves all proposals. It is not cancelled when they commit, which would cost more."""

@@ -3,7 +3,7 @@
 A shard's leader starts a job, polls it and finishes it. Hashing advances only during a poll, and a job that is no
 longer polled expires, so a failed leader leaves no work and no open transaction behind.
 
-Invariant: there are at most JOBS_MAX jobs, and together they use at most LOOP_SHARE of the event loop's time.
+Invariant: there are at most JOBS_MAX jobs, and they hash as the scheduler's background work.
 Invariant: a replica is rebuilt only if it still has the state object and the descriptor that the named check hashed.
 """
 
@@ -28,7 +28,6 @@ from kvstore.storage.errors import SnapshotLost
 logger = logging.getLogger(__name__)
 
 JOBS_MAX = 8
-LOOP_SHARE = 0.2
 POLL_SECONDS = 1.0
 EXPIRY_SECONDS = 15.0
 MARKER_WAIT_MS = 10_000
@@ -74,7 +73,6 @@ class HostHashes:
         self._host = host
         self._environment = host.environment
         self._jobs: dict[int, _Job] = {}
-        self._stepping = asyncio.Lock()
         self._closed = False
 
     def start(self, shard: int, check: str, after: int | None) -> Position:
@@ -117,10 +115,8 @@ class HostHashes:
             async with asyncio.timeout(POLL_SECONDS):
                 await job.captured.wait()
                 while not job.progress.done:
-                    async with self._stepping:
-                        began = clock.perf()
-                        self._step(self._current(shard, check))
-                        await asyncio.sleep((clock.perf() - began) * (1 / LOOP_SHARE - 1))
+                    await self._environment.long_work.background.turn()
+                    self._step(self._current(shard, check))
         return job.progress
 
     def _step(self, job: _Job) -> None:

@@ -149,6 +149,7 @@ class NodeHttp:
             dashboard_writes=self._config.dashboard_writes,
             guard=self._guard,
             authenticator=authenticator,
+            long_work=service.long_work,
             now=self._clock.perf,
             fatal=fatal,
             memory=self._memory,

@@ -79,6 +79,7 @@ class Traits:
     priority: Priority = Priority.ORDINARY
     route: Callable[[Any], bytes] = attrgetter("key")  # selects the shard; b"" = the keyspace's first
     one_shard: bool = False  # planned for one shard's range, so it is not routed again after a split or merge
+    one_key: bool = False  # it reads and changes no record but that of its `key`
     steps: Callable[[Any], Sequence[Step]] | None = None
     locks: Callable[[Any], list[Access]] = _nothing  # what must be unlocked for it to run
     returns: Callable[[Any], list[keys.Scan]] | None = None  # in a write, at most the values that these find
@@ -210,6 +211,7 @@ _KEY_WRITE = Traits(
     access="write",
     needs=lambda one: [("write", one.key, None)],
     check=check_mutation,
+    one_key=True,
     locks=lambda one: [Access(one.key, one.key + b"\0", True)],
 )
 _PUT = replace(_KEY_WRITE, adds_data=_always)
@@ -265,7 +267,7 @@ _OUTCOMES = (two_phase.Committed, keys.TxnDone, keys.BatchDone, keys.Mismatch)
 
 TRAITS: dict[type, Traits] = {
     # -- single keys
-    keys.Get: replace(_KEY_READ, since=None, returns=_one_value),
+    keys.Get: replace(_KEY_READ, since=None, one_key=True, returns=_one_value),
     keys.GetTtl: replace(_KEY_READ, results=(int, NoneType, leases.KeyLease)),
     keys.Put: replace(_PUT, since=None),
     keys.TimedPut: _PUT,
@@ -317,7 +319,7 @@ TRAITS: dict[type, Traits] = {
         longest_key=lambda one: max(map(longest_key, (*one.conditions, *one.then, *one.otherwise)), default=0),
         count=lambda one: max(len(one.conditions), len(one.then), len(one.otherwise)),
     ),
-    keys.Compare: replace(_KEY_READ, results=()),
+    keys.Compare: replace(_KEY_READ, results=(), one_key=True),
     keys.RangeIs: replace(
         _RANGE,
         locks=_range_locks,
@@ -444,6 +446,7 @@ RENEWALS = kinds_with(lambda traits: traits.priority is Priority.RENEWAL)
 _FEATURES = [feature for feature in Feature if any(traits.since is feature for traits in TRAITS.values())]
 _COUNT_ONE = kinds_with(lambda traits: traits.count is None)
 COST_ONE = kinds_with(lambda traits: traits.cost is None)
+_ONE_KEY = kinds_with(lambda traits: traits.one_key)
 
 
 # -- what the rest of the store asks ----------------------------------------------------------------------------------
@@ -471,6 +474,24 @@ def key_footprint(operation: Step) -> list[Access]:
         for one in _with_steps(operation)
         for access in TRAITS[type(one)].locks(one)[: 1 if TRAITS[type(one)].locks is _leased_locks else None]
     ]
+
+
+def named_keys(operations: Sequence[Any]) -> tuple[list[bytes], bool]:
+    """The single keys that the operations and their steps read or change, and whether they touch no other record."""
+    if _ONE_KEY.issuperset(map(type, operations)):
+        return [one.key for one in operations], True
+    found: list[bytes] = []
+    are_all = True
+    for one in operations:
+        if type(one) in _ONE_KEY:
+            found.append(one.key)
+        elif (steps := TRAITS[type(one)].steps) is None:
+            are_all = False
+        else:
+            inner, are_all_inner = named_keys(steps(one))
+            found += inner
+            are_all &= are_all_inner
+    return found, are_all
 
 
 def returned(operation: Step) -> list[keys.Scan]:

@@ -1,7 +1,7 @@
 """Detects oversized key groups, so that administrators get a warning: a key group can never be split.
 
 A group above the split size ends up alone in its shard, which reading two keys reveals. A smaller one may sit among
-other keys; the shard is then scanned slowly, and the result is cached until it changes significantly.
+other keys; the shard is then scanned in the background, and the result is cached until it changes significantly.
 
 Invariant: a group is a key range, so a shard is one group exactly if its first and last keys are in the same group.
 Invariant: only shards large enough to hold an oversized group are scanned, one at a time per node.
@@ -13,13 +13,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 
 from kvstore.base.errors import DamagedRecord, ReplicaStopped
 from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX, KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor
-from kvstore.placement.execution.split_point import record_sizes
+from kvstore.placement.execution.split_point import GiveWay, record_sizes
 from kvstore.replica.direct_reads import reading
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import may_split
@@ -27,7 +26,6 @@ from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import StateStore
 
 LOOK_SECONDS = 30.0  # long enough for a pending split to happen first
-SLICE_PAUSE_SECONDS = 0.02  # a slice takes about 1 ms, so a gigabyte takes a few minutes
 CHANGED_PART = 8  # rescan when the size has changed by 1/CHANGED_PART
 WRITTEN_SECONDS = 3_600.0  # rescan after this long if there has been any write
 
@@ -102,7 +100,8 @@ class LargeGroups:
         try:
             with reading(replica):
                 alone = _only_group(store, descriptor) is not None
-                largest = None if alone else await _largest_group(store, descriptor)
+                give_way = replica.environment.long_work.background.turn
+                largest = None if alone else await _largest_group(store, descriptor, give_way)
         except ReplicaStopped:
             return
         if not alone:
@@ -126,11 +125,10 @@ def _only_group(store: StateStore, descriptor: ShardDescriptor) -> bytes | None:
     return first if first == last else None
 
 
-async def _largest_group(store: StateStore, descriptor: ShardDescriptor) -> LargeGroup | None:
+async def _largest_group(store: StateStore, descriptor: ShardDescriptor, give_way: GiveWay) -> LargeGroup | None:
     """Scan for the largest group that reaches the reporting threshold."""
     name: bytes | None = None  # group of the previous key
     largest, most, total = b"", KEY_GROUP_REPORTED_BYTES - 1, 0
-    give_way = partial(asyncio.sleep, SLICE_PAUSE_SECONDS)
     async for key, size in record_sizes(store, descriptor.start, descriptor.end, give_way):
         group = group_of(key[KEYSPACE_PREFIX_BYTES:])
         total = total + size if group == name else size

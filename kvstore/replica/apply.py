@@ -1,5 +1,9 @@
 """Applies a replica's committed entries to its shard and answers the writes proposed here.
 
+Small entries are applied at once, up to a bound for each iteration. A large one takes the scheduler's time, in several
+steps: most of its cost is reading the records that it replaces, so those are loaded into the cache first.
+
+Invariant: only an entry's last step changes the shard, so no read, flush or snapshot can see a part of the entry.
 Invariant: entries are applied once, in order; `state.applied_index` and Raft's `applied` advance together,
            except in a witness.
 Invariant: the commit index is persisted soon after a membership change, split or merge step is applied. Recovery from
@@ -12,11 +16,13 @@ from __future__ import annotations
 
 import logging
 
+from kvstore.base.clock import Clock
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import COST_BYTES, KIB, SLICE_SECONDS
+from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, COST_BYTES, KIB
 from kvstore.base.pool import BULK, SMALL
 from kvstore.operations import Failure, Result
 from kvstore.replica import large_results, read_path
+from kvstore.replica.loading import Loading
 from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
@@ -24,7 +30,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.requests import RELEASED, WriteRequest
 from kvstore.replica.splits import PendingChild, apply_split
 from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import AdminCommand, DecodedWrite, Split, decode_entry
+from kvstore.state.command import AdminCommand, Decoded, DecodedWrite, Split, decode_entry
 from kvstore.state.deletion import DELETING
 from kvstore.state.exactly_once import SESSION_EXPIRED
 from kvstore.state.shard import ShardState
@@ -33,17 +39,26 @@ from raft import ConfChange, Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
 
-LARGE_ENTRY_BYTES = 16 * KIB  # large entries pause after a slow one, so that other requests run in between
-SLOW_ENTRY_SECONDS = 3 * SLICE_SECONDS  # longer than the entries that a few hundred callers' puts share
+LARGE_ENTRY_BYTES = 16 * KIB
 _CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much as a call
 
 
 class Applier:
     """Owned by the host, which supplies merge sources and creates the children of splits."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._until = 0.0
+        self.left = 0  # operations or changed keys, in this iteration
         self.hand_over: HandOver = lambda target, commit, index: None
         self.pending_children: list[PendingChild] = []  # in apply order
+
+    def begin_iteration(self, now: float) -> None:
+        self.left, self._until = APPLIED_PER_ITERATION_MAX, now + APPLY_SECONDS_MAX
+
+    def may_apply(self) -> bool:
+        """Whether this iteration's bound allows another entry."""
+        return self.left > 0 and self._clock.perf() <= self._until
 
     def apply(self, replica: Replica, ready: Ready) -> None:
         """Process a Ready's role change, read states and committed entries."""
@@ -54,28 +69,39 @@ class Applier:
             read_path.on_read_states(replica, ready.read_states, replica.environment.slow.iteration_ms)
         self.apply_committed(replica)
 
-    def apply_committed(self, replica: Replica) -> None:
-        """Apply entries until the budget runs out or a merge has to wait for its source, then serve reads."""
+    def apply_committed(self, replica: Replica, *, in_slice: bool = False) -> None:
+        """Apply entries until the time is used up or a merge has to wait for its source, then serve reads.
+
+        `in_slice`: the scheduler has allowed one step of a large entry.
+        """
         if replica.failed:
             _pass_over(replica)
             return
         committed, environment, held = replica.committed, replica.environment, False
+        work = environment.long_work.apply
         try:
             while committed:
                 entry, state = committed[0], replica.state
                 deleting = state is not None and state.deletion is not None
                 large = deleting or len(entry.data) > LARGE_ENTRY_BYTES  # a delete's entries are short but slow
-                if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
+                if large and not (in_slice or work.is_free):
+                    environment.work.large_entries[replica.group] = None
+                    break
+                if not in_slice and not self.may_apply():
                     environment.work.behind[replica.group] = None
                     break
                 full = environment.memtable_is_full(BULK if large else SMALL)
                 if full and _awaits_flush(replica, entry, deleting=deleting):
                     break
-                began = environment.clock.perf() if large else 0.0
-                if held := not self._apply_entry(replica, entry):
+                began, in_slice = self._clock.perf() if large else 0.0, False
+                is_loading = large and _load_more(replica, entry)
+                held = not is_loading and not self._apply_entry(replica, entry)
+                if large:
+                    work.spend(began)
+                if held:
                     break
-                if large and (seconds := environment.clock.perf() - began) > SLOW_ENTRY_SECONDS:
-                    environment.large_seconds_left -= seconds
+                if is_loading:
+                    continue
                 replica.raw.applied_to(committed.popleft().index)
                 if replica.lock_waits.waiters or (state is not None and state.locks.size):
                     read_path.follow_locks(replica)
@@ -93,7 +119,7 @@ class Applier:
 
     def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
         """Return False if the entry has to wait for a merge source."""
-        state = replica.state
+        state, loading, replica.loading = replica.state, replica.loading, None
         if state is None:
             return True  # the pending snapshot covers this entry
         if entry.index <= state.applied_index:
@@ -111,10 +137,7 @@ class Applier:
             if replica.on_empty_entry is not None:
                 replica.on_empty_entry(entry.index)
             return True
-        if own is None:
-            stamp, admin, writes = decode_entry(entry.data)
-        else:
-            stamp, admin, writes = own.stamp, own.admin, [request.write for request in own.requests]
+        stamp, admin, writes = loading.decoded if loading and loading.entry is entry else _decoded(entry, own)
         if admin is not None:
             return self._apply_admin(replica, entry, stamp, admin, own)
         self._apply_writes(replica, state, entry, stamp, writes, own)
@@ -124,7 +147,7 @@ class Applier:
         self, replica: Replica, entry: Entry, stamp: int, admin: AdminCommand, own: ProposedEntry | None
     ) -> bool:
         if isinstance(admin, Split):
-            apply_split(replica, entry, stamp, admin, own, self.pending_children)
+            apply_split(replica, entry, stamp, admin, own, self.pending_children, self.may_apply)
         elif not apply_merge_step(replica, entry, stamp, admin, own, self.hand_over):
             if own is not None:
                 replica.proposals.put_back(own)
@@ -162,10 +185,10 @@ class Applier:
         for results in answers:
             operations += len(results)
         environment.metrics.applies += operations
-        environment.apply_left -= operations if operations > changes else changes
+        self.left -= operations if operations > changes else changes
         if state.read_bytes >= large_results.READ_MUCH_BYTES:
             replica.large_results.expect_more()
-            environment.apply_left -= state.read_bytes // COST_BYTES  # so that the replies can leave first
+            self.left -= state.read_bytes // COST_BYTES  # so that the replies can leave first
         if began_ms is not None:
             now_ms = environment.clock.boot_ms()
             replica.proposals.backlog.on_heavy_applied(now_ms - began_ms, now_ms)
@@ -189,6 +212,23 @@ class Applier:
         replica.learn_membership()
         replica.raw.store_commit()
         logger.info("group %d: configuration changed at index %d: %s", replica.group, entry.index, conf_state)
+
+
+def _decoded(entry: Entry, own: ProposedEntry | None) -> Decoded:
+    if own is None:
+        return decode_entry(entry.data)
+    return own.stamp, own.admin, [request.write for request in own.requests]
+
+
+def _load_more(replica: Replica, entry: Entry) -> bool:
+    """Run a step that prepares a large entry. Returns False if the entry is ready for its last step."""
+    state, loading = replica.state, replica.loading
+    if loading is None or loading.entry is not entry:
+        if state is None or entry.index <= state.applied_index or entry.kind == _CONF_CHANGE or not entry.data:
+            return False
+        decoded = _decoded(entry, replica.proposals.peek(index=entry.index, term=entry.term))
+        loading = replica.loading = Loading(entry, decoded, state.descriptor, replica.environment.state_store)
+    return loading.step()
 
 
 def _change_in(entry: Entry) -> tuple[ConfChange, ConfContext]:

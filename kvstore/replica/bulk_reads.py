@@ -1,7 +1,7 @@
 """Serves a shard's scans and other heavy reads one operation at a time, so that small requests run in between.
 
 A read enters this queue once it may be served. Any later state of the shard is at least as recent, so waiting here
-weakens neither a linearizable read nor a stale one. host/core.py gives the keyspaces their turns.
+weakens neither a linearizable read nor a stale one. The scheduler divides the time among keyspaces.
 
 Invariant: `cost` is exactly the sum over the queued reads.
 Invariant: frames take turns only while they hold less than HELD_BYTES_MAX of results. Then the first runs to its end,

@@ -1,4 +1,4 @@
-"""The node-wide services that replicas share: clocks, stores, configuration, addresses and the apply budget.
+"""The node-wide services that replicas share: clocks, stores, configuration, addresses and the scheduler.
 
 Invariant: the environment holds no replicas. A replica asks for the host's attention by putting its group id on one of
            the `WorkLists`.
@@ -8,6 +8,7 @@ Invariant: it calls higher layers only through `RouteTable` and `Sweeper`. A hos
 from __future__ import annotations
 
 import random
+import time
 from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,12 +17,12 @@ from typing import Protocol
 import msgspec
 
 from kvstore import __version__
-from kvstore.base.clock import Clock
+from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import NodeHealth
-from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, MIB, SLICE_SECONDS
+from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, MIB
 from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
@@ -116,8 +117,10 @@ class WorkLists:
     """Out of budget in this iteration. Filled by apply and read_path; drained by host/core."""
     unflushed: dict[int, None] = field(default_factory=dict)
     """Apply waits for room in the memory tables. Filled by apply; drained by host/flush."""
+    large_entries: dict[int, None] = field(default_factory=dict)
+    """A large entry needs a slice. Filled by apply; drained by host/paused_work."""
     bulk_reading: dict[int, None] = field(default_factory=dict)
-    """Bulk reads wait for a turn. Filled by read_path; drained by host/core."""
+    """Bulk reads need a slice. Filled by read_path; drained by host/paused_work."""
     upkeep_wanted: dict[int, None] = field(default_factory=dict)
     """Timers or settings need a check. Filled by whatever changes them; drained by host/upkeep."""
     unresolved: dict[int, None] = field(default_factory=dict)
@@ -158,11 +161,7 @@ class Environment:
     work: WorkLists = field(default_factory=WorkLists)
     flush_wanted: bool = False  # set by anything that waits for a flush; host/flush starts one at the next tick
 
-    # Budgets, which replicas spend and the host refills
-    apply_left: int = 0  # operations or changed keys left in this iteration
-    apply_until: float = 0.0  # end of this iteration's time, by `clock.perf`
-    large_seconds_left: float = SLICE_SECONDS  # for applying large entries, until the next pause
-    bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
+    # Memory that replicas share
     crowded_bytes: int = 0  # of the small writes that were admitted since the memory table had room for bulk ones
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
@@ -177,7 +176,7 @@ class Environment:
     def __post_init__(self) -> None:
         self.memory = Memory(self.config.memory_bytes)
         self.timer_pool.bytes_max = min(self.timer_pool.bytes_max, self.memory.timer_bytes)
-        self.long_work = LongWork(self.clock.perf)
+        self.long_work = LongWork(self.clock.perf, time.thread_time if isinstance(self.clock, SystemClock) else None)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock, host=self.config.labels.get("host", ""))
         self.disk_health = DiskHealth(self.clock.wall_ms)
@@ -202,10 +201,6 @@ class Environment:
     def instant(self) -> Instant:
         clock = self.clock
         return Instant(clock.wall_ms(), clock.boot_ms(), clock.perf())
-
-    def may_apply(self) -> bool:
-        """Whether this iteration's budget allows another entry."""
-        return self.apply_left > 0 and self.clock.perf() <= self.apply_until
 
     def memtable_is_full(self, lane: int) -> bool:
         store, part = self.state_store, BULK_MEMTABLE_PART if lane == BULK else 1

@@ -22,6 +22,7 @@ from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 from kvstore.base.memory import Memory
 from kvstore.base.pool import Pool
 from kvstore.base.shards import Route
+from kvstore.operations.traits import named_keys
 from kvstore.replica.backlog import Backlog
 from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
 from kvstore.state.command import AdminCommand, Command, encode_payload
@@ -42,6 +43,16 @@ class ProposedEntry(msgspec.Struct, gc=False, eq=False):
     durable_ms: int = 0  # when it became durable locally; 0 = not yet
     operations: int = 0
     cost: int = 0
+    _keys: tuple[frozenset[bytes], bool] | None = None
+
+    def may_change(self, keys: Iterable[bytes]) -> bool:
+        """False only if applying the entry certainly leaves the records of these user keys as they are."""
+        if self._keys is None:
+            writes = [request.write.operations for request in self.requests]
+            named, are_all = named_keys([one for operations in writes for one in operations])
+            self._keys = frozenset(named), are_all and all(writes)  # admin and maintenance commands list no operations
+        changed, is_exact = self._keys
+        return not (is_exact and changed.isdisjoint(keys))
 
     @property
     def admin(self) -> AdminCommand | None:
@@ -160,6 +171,16 @@ class Proposals:
                 break
             if entry.index <= index:
                 entry.durable_ms = now_ms
+
+    def peek(self, *, index: int, term: int) -> ProposedEntry | None:
+        """The local proposal for the next entry to apply, unless an older one is in the way."""
+        head = self.proposed[0] if self.proposed else None
+        return head if head is not None and (head.index, head.term) == (index, term) else None
+
+    def between(self, after: int, upto: int, *, term: int) -> list[ProposedEntry] | None:
+        """The entries with an index in (after, upto], if all were proposed here in this term."""
+        entries = [one for one in self.proposed if after < one.index <= upto and one.term == term]
+        return entries if len(entries) == upto - after else None
 
     def take(self, *, index: int, term: int) -> ProposedEntry | None:
         """Remove and return the local proposal for an applied entry, if any. Refuse proposals that it supersedes."""

@@ -16,10 +16,8 @@ from functools import partial
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord, TooLarge
-from kvstore.base.limits import (
-    SERVE_SECONDS_MAX,
-)
-from kvstore.operations import ReadOperation, Result, traits
+from kvstore.base.limits import SLICE_SECONDS
+from kvstore.operations import Get, ReadOperation, Result, traits
 from kvstore.operations.etcd import ANY_STALENESS, NestedTxn, Range
 from kvstore.replica.bulk_reads import BulkRead, is_bulk
 from kvstore.replica.direct_reads import refuse_damaged
@@ -28,11 +26,13 @@ from kvstore.replica.read_queue import Round
 from kvstore.replica.replica import Replica, bounded
 from kvstore.replica.requests import Answer, ReadRequest, ReplyTo, refusal
 from kvstore.state.locks import LOCKED
+from kvstore.state.shard import ShardState
 from kvstore.wire.stream import LINEARIZABLE, Read, Refused, Results
 from raft import ReadState
 
 FOLLOWER_READS = frozenset({Range, NestedTxn})
 FOLLOWER_LAG_MS = 50  # a follower whose earlier reads have waited this long leaves new ones to the leader
+PASSING_FRAMES_MAX = 32  # of a round; they are served in one step
 _LEASE = ReadMode.LEASE  # looking up an enum member costs as much as a call
 
 
@@ -102,6 +102,7 @@ def _answer_by_lease(replica: Replica, request: ReadRequest) -> bool:
         return False
     if is_bulk(request):  # the lease held after it arrived, so the commit index above is a valid read index
         _serve(replica, request)
+        serve_bulk(replica)
         return True
     results = _read(replica, request, request.operations)
     if isinstance(results, Refused):
@@ -132,6 +133,8 @@ def _answer_stale(replica: Replica, request: ReadRequest) -> bool:
     if replica.splits.key_sample.is_due(len(request.operations)):
         replica.splits.key_sample.take([request.operations])
     _serve(replica, request, age_ms)
+    if replica.bulk_reads.queue:
+        serve_bulk(replica)
     return True
 
 
@@ -150,14 +153,18 @@ def _note_served(replica: Replica, round_: Round) -> None:
 
 
 def serve_confirmed(replica: Replica) -> None:
-    """Answer reads whose index is applied. After SERVE_SECONDS_MAX the rest wait for the next iteration, so that
-    many frames neither block the event loop nor delay the replies that are ready."""
+    """Answer reads whose index is applied. After SLICE_SECONDS the rest wait for the next iteration, so that many
+    frames neither block the event loop nor delay the replies that are ready."""
     state, reads = replica.state, replica.reads
-    if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
+    if state is None or state.merging is not None:
+        return
+    if not reads.may_serve(state.applied_index):
+        if replica.committed:
+            _serve_unaffected(replica, state)
         return
     environment = replica.environment
     now_ms = environment.clock.boot_ms()
-    until = environment.clock.perf() + SERVE_SECONDS_MAX
+    until = environment.clock.perf() + SLICE_SECONDS
     while True:
         round_ = reads.confirmed[0]
         if not round_.served:
@@ -169,14 +176,35 @@ def serve_confirmed(replica: Replica) -> None:
             age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
             _serve(replica, request, age_ms)
         if not reads.may_serve(state.applied_index):
-            return
+            break
         if environment.clock.perf() > until:
             environment.work.behind[replica.group] = None
-            return
+            break
+    if replica.bulk_reads.queue:  # only now, so that the small reads of these rounds pass them
+        serve_bulk(replica)
+
+
+def _serve_unaffected(replica: Replica, state: ShardState) -> None:
+    """While apply is behind, answer the gets that would return the same at their read index.
+
+    Invariant: a get passes only entries that this leader proposed in its round's term, so they are the committed ones,
+               and only if none of them can change its keys. Other reads return the shard's revision, so they wait.
+    """
+    for round_ in list(replica.reads.confirmed):
+        if round_.is_examined:
+            continue
+        round_.is_examined = True
+        if (entries := replica.proposals.between(state.applied_index, round_.index, term=round_.term)) is None:
+            continue
+        for request in round_.requests[:PASSING_FRAMES_MAX]:
+            keys = [one.key for one in request.operations if type(one) is Get]
+            is_plain = len(keys) == len(request.operations) and request.max_staleness_ms == LINEARIZABLE
+            if is_plain and not any(entry.may_change(keys) for entry in entries):
+                _serve(replica, request)
 
 
 def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:
-    """Serve a read for which the applied state is recent enough."""
+    """Serve a read for which the applied state is recent enough. A bulk read is only queued, for `serve_bulk`."""
     state, environment = replica.state, replica.environment
     if request.reply is None:
         return
@@ -192,21 +220,17 @@ def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:
         _shed_read(replica, request)
     else:
         replica.bulk_reads.add(request, age_ms)
-        if environment.work.bulk_reading:
-            environment.work.bulk_reading[replica.group] = None
-        else:
-            serve_bulk(replica)
 
 
-def serve_bulk(replica: Replica) -> None:
-    """Serve bulk reads while the node has time left for them. The rest wait for this shard's next turn."""
+def serve_bulk(replica: Replica, *, in_slice: bool = False) -> None:
+    """Serve bulk reads while the node has time for them. `in_slice`: the scheduler has allowed one step."""
     environment, bulk = replica.environment, replica.bulk_reads
-    read, finish = partial(_read, replica), partial(_finish_bulk, replica)
-    while bulk.queue and replica.state is not None and environment.bulk_seconds_left > 0:
-        began = environment.clock.perf()
+    work, read, finish = environment.long_work.reads, partial(_read, replica), partial(_finish_bulk, replica)
+    while bulk.queue and replica.state is not None and (in_slice or work.is_free):
+        began, in_slice = environment.clock.perf(), False
         bulk.step(replica.state.descriptor.keyspace, read, finish)
-        environment.bulk_seconds_left -= environment.clock.perf() - began
-    if bulk.queue:
+        work.spend(began)
+    if bulk.queue and replica.state is not None:
         environment.work.bulk_reading[replica.group] = None
 
 

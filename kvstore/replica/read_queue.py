@@ -38,6 +38,7 @@ class Round:
     shared: bool = False  # relies only on a node-wide probe (host/reads/shared_rounds)
     index: int = 0  # 0 until confirmed
     confirmed_ms: int = 0
+    is_examined: bool = False  # for gets that need not wait for its index
 
 
 class Reads:

@@ -42,6 +42,7 @@ from kvstore.replica.frames import check_features, command_of, long_probe_ration
 from kvstore.replica.healing import Healing
 from kvstore.replica.large_results import NO_ROOM, LargeResults
 from kvstore.replica.lease_clock import LeaseClock
+from kvstore.replica.loading import Loading
 from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
@@ -77,8 +78,8 @@ class Replica:
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
         "_routed", "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
-        "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log",
-        "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits",
+        "log", "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
         "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
     )  # fmt: skip
 
@@ -133,6 +134,7 @@ class Replica:
         self._route_touched = True  # the role changed or the replica stopped since that call
         self.settled_as: tuple[object, ...] = ()  # `standing` when the host last settled this replica
         self.committed: deque[Entry] = deque()  # not applied yet: out of budget, or waiting for a merge source
+        self.loading: Loading | None = None  # the first of them, if it is large
         self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
@@ -561,6 +563,7 @@ class Replica:
         """Switch to the state of an installed snapshot."""
         self.proposals.skip_to(state.applied_index)
         self.committed.clear()
+        self.loading = None
         self.note_held(False)
         self.lock_waits.end_all()
         self.state = state
@@ -604,6 +607,7 @@ class Replica:
         """End all waiting requests and refuse new ones."""
         self.failed = reason or message
         self.witness = witness
+        self.loading = None
         self._route_touched = True
         if witness:
             self.environment.work.witnesses[self.group] = None

@@ -11,6 +11,7 @@ Invariant: no child replica campaigns for the first term, because all of them st
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
@@ -46,7 +47,13 @@ def may_split(state: ShardState) -> bool:
 
 
 def apply_split(
-    replica: Replica, entry: Entry, stamp: int, split: Split, own: ProposedEntry | None, children: list[PendingChild]
+    replica: Replica,
+    entry: Entry,
+    stamp: int,
+    split: Split,
+    own: ProposedEntry | None,
+    children: list[PendingChild],
+    has_time: Callable[[], bool],
 ) -> None:
     """Apply the split and, if it succeeds, append the new shard to `children`."""
     state, environment = replica.state, replica.environment
@@ -64,7 +71,7 @@ def apply_split(
     environment.metrics.splits += 1
     logger.info("group %d: split at %r; the right half is shard %d", replica.group, split.key, split.child)
     admin_command.answer(own, state.stamp, split.child)
-    _refuse_overtaken(replica, state)
+    _refuse_overtaken(replica, state, has_time)
 
 
 def _inherits(replica: Replica, entry: Entry, own: ProposedEntry, child: ShardDescriptor) -> bool:
@@ -75,11 +82,11 @@ def _inherits(replica: Replica, entry: Entry, own: ProposedEntry, child: ShardDe
     return child_may_inherit and is_voter and replica.is_leader and replica.raw.term == entry.term
 
 
-def _refuse_overtaken(replica: Replica, state: ShardState) -> None:
+def _refuse_overtaken(replica: Replica, state: ShardState, has_time: Callable[[], bool]) -> None:
     """Redirect writes queued after the split without waiting for their commit: their stale epoch makes them no-ops.
     Stop when the apply budget runs out, and skip retries that have stored results."""
     for request in replica.proposals.waiting():
-        if not replica.environment.may_apply():
+        if not has_time():
             break
         write, operations = request.write.write, request.write.operations
         assert write.version < state.descriptor.version

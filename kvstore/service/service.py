@@ -23,7 +23,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, FRAME_COST_MAX, Limits
-from kvstore.base.long_work import Slices
+from kvstore.base.long_work import LongWork, Slices
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
@@ -111,8 +111,12 @@ class Service:
     def is_etcd(self, keyspace: str) -> bool:
         return self._gate.tenants.is_etcd(self._router.keyspaces.numbers().get(keyspace, 0))
 
+    @property
+    def long_work(self) -> LongWork:
+        return self._router.environment.long_work
+
     def slices(self, keyspace: str) -> Slices:
-        return self._router.environment.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
+        return self.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
 
     def count_shed(self, keyspace: str, cost: int) -> None:
         if (number := self._router.keyspaces.numbers().get(keyspace)) is not None:

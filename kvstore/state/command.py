@@ -189,8 +189,12 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
         return _decode_committed(write)
 
 
-def decode_entry(data: bytes) -> tuple[int, AdminCommand | None, list[DecodedWrite]]:
-    """The timestamp of a committed entry, and either its admin command or its writes. Raises DamagedRecord."""
+Decoded = tuple[int, AdminCommand | None, list[DecodedWrite]]
+"""The timestamp of a committed entry, and either its admin command or its writes."""
+
+
+def decode_entry(data: bytes) -> Decoded:
+    """Raises DamagedRecord."""
     payload = decode_payload(data)
     writes = []
     for command in payload.commands:

@@ -256,6 +256,9 @@ class StateStore(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Look up each key, as `get` does."""
 
+    def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
+        """Cache the records that a write will replace, in steps of under a millisecond. No result depends on it."""
+
     def exists(self, key: bytes) -> bool:
         """Whether `get` would find a record, without reading it."""
 

@@ -9,11 +9,11 @@ import pytest
 
 from kvstore import operations as ops
 from kvstore.api.stream import backlog
-from kvstore.api.stream.input_pace import InputPace
 from kvstore.api.stream.session import StreamSession
 from kvstore.api.stream.socket import STREAMS
 from kvstore.base.errors import Code
 from kvstore.base.limits import SLICE_SECONDS
+from kvstore.base.long_work import LongWork
 from kvstore.operations.leases import RenewLease
 from kvstore.operations.two_phase import Forget
 from kvstore.wire.stream import Gets, Mutate, Ping, encode
@@ -64,8 +64,8 @@ def test_damaged_renewals_never_raise():
 @pytest.mark.parametrize("per_message", [1, 400])
 async def test_one_iteration_dispatches_a_bounded_part_of_all_streams(start, monkeypatch, per_message):
     api, rounds, seen = await start(), Rounds(), []
-    pace, on_control = api.runner.app[STREAMS]._pace, StreamSession._on_control
-    monkeypatch.setattr(pace, "_perf", lambda: len(seen) * SLICE_SECONDS / 10)
+    scheduler, on_control = api.runner.app[STREAMS]._input.scheduler, StreamSession._on_control
+    monkeypatch.setattr(scheduler, "perf", lambda: len(seen) * SLICE_SECONDS / 10)
 
     def counted(session, frame):
         seen.append(rounds.number)
@@ -123,9 +123,9 @@ def test_frames_that_wait_too_long_are_refused_without_effect_but_renewals_never
 
 
 async def test_short_steps_share_a_slice_and_keyspaces_alternate():
-    pace, rounds, seen = InputPace(float), Rounds(), []
+    work, rounds, seen = LongWork(float).input, Rounds(), []
     for keyspace in (7, 7, 7, 8):
-        pace.in_turn(keyspace, lambda keyspace=keyspace: seen.append((keyspace, rounds.number)))
+        work.call(keyspace, lambda keyspace=keyspace: seen.append((keyspace, rounds.number)))
     for _ in range(5):
         await asyncio.sleep(0)
     rounds.stop()

@@ -37,7 +37,8 @@ async def slow_scans(world, monkeypatch):
 
     monkeypatch.setattr(ShardState, "read", recording)
     scans = lambda: sum(kind is not Get for _, kind in executed)  # noqa: E731
-    monkeypatch.setattr(node.environment.clock, "perf", lambda: 1.01 * SLICE_SECONDS * scans())
+    for owner in node.environment.clock, node.environment.long_work:
+        monkeypatch.setattr(owner, "perf", lambda: 1.01 * SLICE_SECONDS * scans())
     return node, executed
 
 
@@ -94,9 +95,8 @@ def test_a_waiting_scan_is_refused_once_its_shard_cannot_serve(event, monkeypatc
                 node.replica.state.merging = object()
             else:
                 node.replica.stop("for the test")
-            await asyncio.sleep(0)
-            await asyncio.sleep(0)
+            refused = await scans
             node.replica.state.merging = None
-            assert ((await scans).code, len(executed), node.replica.bulk_reads.cost) == (Code.UNAVAILABLE, begun, 0)
+            assert (refused.code, len(executed), node.replica.bulk_reads.cost) == (Code.UNAVAILABLE, begun, 0)
 
     scenario()

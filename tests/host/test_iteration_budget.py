@@ -10,9 +10,9 @@ import itertools
 
 import pytest
 
-from kvstore.host import core as host_core_module
 from kvstore.host.core import Effects, HostCore
 from kvstore.operations import DeleteRange, Found, Put, RangeDeleted
+from kvstore.replica import apply as apply_module
 from kvstore.replica import proposals as proposals_module
 from kvstore.replica import read_path
 from kvstore.wire.stream import Results
@@ -35,7 +35,7 @@ def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             counted.append(done)
 
     monkeypatch.setattr(HostCore, "apply", counting)
-    monkeypatch.setattr(host_core_module, "APPLIED_PER_ITERATION_MAX", BOUND)
+    monkeypatch.setattr(apply_module, "APPLIED_PER_ITERATION_MAX", BOUND)
     return counted
 
 
@@ -90,11 +90,11 @@ async def test_nobody_is_starved(turns: list[int], monkeypatch: pytest.MonkeyPat
 async def test_a_turn_ends_when_its_time_is_over(turns: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     """However few operations that were: what they need may have to come from a slow disk."""
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 1)
-    monkeypatch.setattr(host_core_module, "APPLIED_PER_ITERATION_MAX", 1_000)
+    monkeypatch.setattr(apply_module, "APPLIED_PER_ITERATION_MAX", 1_000)
     ticks = itertools.count()
     async with World(nodes=1) as world:
         node = await world.leader()
-        step = host_core_module.APPLY_SECONDS_MAX / 5
+        step = apply_module.APPLY_SECONDS_MAX / 5
         monkeypatch.setattr(node.environment.clock, "perf", lambda: next(ticks) * step)
         await asyncio.gather(*(node.put(b"k%02d" % number, b"v") for number in range(WRITES)))
     assert sum(turns) >= WRITES
@@ -118,7 +118,7 @@ async def test_a_range_counts_by_its_keys(turns: list[int], monkeypatch: pytest.
 @simulated
 async def test_reads_that_take_long_are_answered_turn_by_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scans of many callers share a round: whoever has been answered need not wait for the others."""
-    monkeypatch.setattr(read_path, "SERVE_SECONDS_MAX", -1.0)
+    monkeypatch.setattr(read_path, "SLICE_SECONDS", -1.0)
     async with World(nodes=1) as world:
         node = await world.leader()
         assert isinstance(await node.put(b"k", b"v"), Results)

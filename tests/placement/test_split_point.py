@@ -162,7 +162,7 @@ async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> No
 
     async def busy_loop() -> None:
         nonlocal now
-        now += 8
+        now += 0.5
 
     async def left_of(key: bytes) -> int:
         return await measure_left(store, descriptor(), PREFIX + key, total(sizes), busy_loop)

@@ -3,6 +3,9 @@
 The channel calls `_on_message`, and `_flush` sends an iteration's replies as one message. Replies for a slow client
 stay in the session, which pauses input when it holds too many.
 
+Messages are dispatched on arrival until the iteration's time for input is spent. After that only small ones are,
+briefly. The rest continues in the scheduler's slices.
+
 Invariant: a client that is silent for two heartbeats despite a ping is disconnected, unless the node itself has paused
            it, or the ping waits behind replies that are moving. connection.Connection disconnects clients that stop
            reading.
@@ -24,10 +27,10 @@ from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_gate import OVERDRAFTS_MAX, InputGate
-from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.errors import ShareExceeded
-from kvstore.base.limits import Limits
+from kvstore.base.limits import SLICE_SECONDS, Limits
+from kvstore.base.long_work import Calls, LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
@@ -45,6 +48,8 @@ HEARTBEAT_SECONDS = 15.0
 CLOSE_SECONDS = 2.0  # time allowed for the closing handshake
 OVERDUE_SECONDS = 0.25  # between checks for input that has waited too long for its turn
 BUSY_MESSAGES_MAX = 8  # that a connection may deliver after an iteration's time for input is spent
+BUSY_SECONDS = SLICE_SECONDS / 10  # for each of those
+PEERS = -1  # the streams of other nodes are scheduled as if they were one more keyspace
 
 
 class StreamEndpoint:
@@ -60,6 +65,7 @@ class StreamEndpoint:
         cluster: str,
         memory: Memory | None = None,
         refusals: RefusalPace | None = None,
+        long_work: LongWork | None = None,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
         now: Callable[[], float] = time.perf_counter,
     ) -> None:
@@ -72,7 +78,7 @@ class StreamEndpoint:
         self._overdrafts = Pool(OVERDRAFTS_MAX, keyspace_max=1)
         self._refusals = refusals or RefusalPace()
         self._now = now
-        self._pace = InputPace(now)
+        self._input = (long_work or LongWork(now)).input
         self._heartbeat_seconds = heartbeat_seconds
         self._open: dict[_Connection, None] = {}  # in connection order
         metrics.add_gauge("kvstore_http_connections", self._gauge)
@@ -90,7 +96,7 @@ class StreamEndpoint:
         if channel is None:
             return web.Response(status=GONE_STATUS)
         connection = _Connection(
-            request, channel, self._refusals, self._pace, self._heartbeat_seconds, self._service.after_iteration
+            request, channel, self._refusals, self._input, self._heartbeat_seconds, self._service.after_iteration
         )
         note_connection(request)
         connection.session = session = self.session(connection.wake, caller_of(request))
@@ -155,7 +161,7 @@ class _Connection:
         request: web.Request,
         channel: Channel,
         refusals: RefusalPace,
-        pace: InputPace,
+        work: Calls,
         heartbeat_seconds: float,
         after_iteration: Callable[[Callable[[], None]], None],
     ) -> None:
@@ -164,7 +170,7 @@ class _Connection:
         self._request = request
         self._channel = channel
         self._refusals = refusals
-        self._pace = pace
+        self._work = work
         self._heartbeat_seconds = heartbeat_seconds
         self._flush_scheduled = False
         self._awaits_turn = False  # for the session's backlog
@@ -221,13 +227,13 @@ class _Connection:
         scheduled, self._flush_scheduled = self._flush_scheduled, True
         if self.gate is not None:
             self.gate.on_message()
-        pace = self._pace
-        busy = pace.exhausted
-        pace.begin_message()
-        self.session.receive(message, pace.used_up, busy=busy)
+        work = self._work
+        busy = work.exhausted
+        began = work.begin(BUSY_SECONDS if busy else SLICE_SECONDS)
+        self.session.receive(message, work.used_up, busy=busy)
         if not scheduled:
             self._flush()
-        pace.end_message()
+        work.spend(began)
         self._busy_messages = self._busy_messages + 1 if busy else 0
         if self._busy_messages >= BUSY_MESSAGES_MAX:
             self._resting = True
@@ -245,7 +251,7 @@ class _Connection:
     def _check_overdue(self) -> None:
         """With many busy streams, a turn may take longer to come than a request should wait."""
         self._overdue_check = None
-        self._pace.begin_slice()
+        self._work.begin()
         self._step(overdue=True)
 
     def _step(self, *, overdue: bool) -> None:
@@ -254,7 +260,7 @@ class _Connection:
             return
         try:
             if not self.session.paused:
-                self.session.process_backlog(self._pace.used_up, overdue=overdue)
+                self.session.process_backlog(self._work.used_up, overdue=overdue)
         except Exception as error:
             self._step_error = error
             self.session.lost()
@@ -281,7 +287,7 @@ class _Connection:
         if session.has_more:
             if not self._awaits_turn:
                 self._awaits_turn = True
-                self._pace.in_turn(PEERS if session.peer else session.keyspace, self._on_turn)
+                self._work.call(PEERS if session.peer else session.keyspace, self._on_turn)
             if self._overdue_check is None:
                 self._overdue_check = self._loop.call_later(OVERDUE_SECONDS, self._check_overdue)
         if self._channel.paused and session.has_room and not self._resting:

@@ -11,7 +11,8 @@ Why a get is linearizable (Raft thesis, section 6.4). These steps happen in orde
    under which its replica follows us in T. None had left T when it replied, so no later term had a leader when the get
    arrived. I therefore covers all writes completed by then, and all that an earlier read returned.
 3. `_serve` reads state that has applied at least I, and only committed entries. It checks in the same synchronous step
-   that the shard still has the key's range, is not frozen for a merge, and holds no lock on the key.
+   that the shard still has the key's range, is not frozen for a merge, and holds no lock on the key. While apply is
+   behind, an earlier state does as well if none of the entries up to I can change the key.
 
 Clocks decide only when a round begins and when keys are handed back.
 
@@ -22,12 +23,12 @@ Invariant: a node that does not reply delays at most ROUNDS_MAX rounds. Later on
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KEY_BYTES_MAX, SERVE_SECONDS_MAX, STREAM_REPLY_BYTES_MAX
+from kvstore.base.limits import KEY_BYTES_MAX, SLICE_SECONDS, STREAM_REPLY_BYTES_MAX
 from kvstore.base.shards import keyspace_prefix
 from kvstore.host.outbox import Outbox
 from kvstore.host.reads.led_shards import LedShard, LedShards
@@ -36,6 +37,7 @@ from kvstore.host.reads.shared_rounds import SharedRounds
 from kvstore.operations import Found, Get, Result
 from kvstore.replica.environment import Environment
 from kvstore.replica.frames import check_features
+from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.read_queue import ROUNDS_MAX
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo
@@ -52,6 +54,8 @@ REPLY_WAIT_MS_MAX = 250
 _Waiting = tuple[Gets, list[LedShard | None], ReplyTo]
 _Claim = tuple[LedShard, int, int, dict[int, str]]
 """A shard, its term and read index, and the voters that must confirm them (replica id -> node)."""
+_Partly = dict[LedShard | None, list[ProposedEntry]]
+"""The shards that can serve only some keys, because they have locks or have yet to apply these entries."""
 
 
 class _Round(msgspec.Struct, gc=False, eq=False):
@@ -174,7 +178,7 @@ class GetQueue:
     def _serve(self, round_: _Round) -> bool:
         """Answer the round's frames. Return False if some must wait for the next Ready loop iteration."""
         readable: set[LedShard | None] = set()
-        locked: set[LedShard | None] = set()  # readable, apart from some keys
+        partly: _Partly = {}
         for shard, term, index, voters in round_.claims:
             replica = shard.replica
             state = replica.state
@@ -185,29 +189,34 @@ class GetQueue:
             if not _confirmed(replica, term, voters, round_.epochs):
                 continue
             if state.applied_index >= index:
-                (locked if state.locks.parts else readable).add(shard)
+                if state.locks.parts:
+                    partly[shard] = []
+                else:
+                    readable.add(shard)
                 if replica.reads.fresh_at_ms < round_.began_ms:
                     replica.reads.fresh_at_ms = round_.began_ms
+            elif replica.committed and (entries := replica.proposals.between(state.applied_index, index, term=term)):
+                partly[shard] = entries
             elif replica.raw.has_ready() and self._clock.boot_ms() - round_.began_ms < APPLY_WAIT_MS:
                 self.due = True
                 return False
         if round_.counts:
-            self._record(round_, readable, locked)
+            self._record(round_, readable, partly)
         frames, perf = round_.frames, self._clock.perf
-        until = perf() + SERVE_SECONDS_MAX
+        until = perf() + SLICE_SECONDS
         while frames:
             frame, shards, reply = frames.popleft()
             read = self._read if len(shards) <= STEP_KEYS else self._read_in_steps
-            reply(Results(frame.id, 0, read(frame, shards, readable, locked)))
+            reply(Results(frame.id, 0, read(frame, shards, readable, partly)))
             if frames and perf() > until:
                 self.due = True
                 return False
         return True
 
-    def _record(self, round_: _Round, readable: set[LedShard | None], locked: set[LedShard | None]) -> None:
+    def _record(self, round_: _Round, readable: set[LedShard | None], partly: _Partly) -> None:
         """Feed the load statistics and the slow log. A shard that hands its keys back counts them in the Read."""
         for shard, count in round_.counts.items():
-            if shard is not None and (shard in readable or shard in locked):
+            if shard is not None and (shard in readable or shard in partly):
                 replica = shard.replica
                 replica.operations_read += count
                 self._environment.metrics.keyspace_cost[shard.descriptor.keyspace] += count
@@ -226,12 +235,12 @@ class GetQueue:
             )
 
     def _read_in_steps(
-        self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]
+        self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], partly: _Partly
     ) -> list[Result]:
-        return read_in_steps(frame, lambda part, step: self._read(part, shards[step], readable, locked))
+        return read_in_steps(frame, lambda part, step: self._read(part, shards[step], readable, partly))
 
     def _read(
-        self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]
+        self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], partly: _Partly
     ) -> list[Result]:
         keys = frame.keys
         if readable.issuperset(shards):
@@ -246,12 +255,16 @@ class GetQueue:
                     self._environment.metrics.reads_linearizable += len(keys)
                     return found  # type: ignore[return-value]  # lists are invariant
         return [
-            self._read_one(shard, key) if shard and (shard in readable or shard in locked) else HANDED_BACK
+            self._read_one(shard, key, partly.get(shard, ()))
+            if shard and (shard in readable or shard in partly)
+            else HANDED_BACK
             for key, shard in zip(keys, shards, strict=True)
         ]
 
-    def _read_one(self, shard: LedShard, key: bytes) -> Result:
+    def _read_one(self, shard: LedShard, key: bytes, unapplied: Sequence[ProposedEntry]) -> Result:
         """Read with all checks of a Read frame."""
+        if any(entry.may_change((key,)) for entry in unapplied):
+            return HANDED_BACK
         state, operations = shard.replica.state, [Get(0, key)]
         if state is None or check_features(0, operations, state, self._environment):
             return HANDED_BACK

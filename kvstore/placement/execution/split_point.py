@@ -28,8 +28,6 @@ SEARCH_SECONDS = 40.0
 of small records, and an uneven split is better than none."""
 SLICE_KEYS = 400
 SLICE_BYTES = 256 * KIB
-WAIT_SECONDS_PER_SLICE = 0.004
-STEP_SLICES_MAX = 16
 SAMPLE_KEYS_MIN = 64
 LOAD_PART_MAX = 0.75
 """Largest fraction of the load that the busier half may keep. A split makes batching less efficient, so it must
@@ -47,23 +45,16 @@ class Cut:
 
 
 class _Budget:
-    """A time limit for a scan. The longer the loop's iterations, the more slices run in each: at one per iteration,
-    a bulk load would outrun the search."""
+    """A time limit for a scan."""
 
     def __init__(self, give_way: GiveWay, seconds: float) -> None:
         self._give_way = give_way
         self._deadline = asyncio.get_running_loop().time() + seconds
-        self._slices = 0  # left in this step
         self.spent = False
 
     async def give_way(self) -> None:
-        if not self._slices:
-            clock = asyncio.get_running_loop().time
-            began = clock()
-            await self._give_way()
-            self._slices = min(1 + int((clock() - began) / WAIT_SECONDS_PER_SLICE), STEP_SLICES_MAX)
-            self.spent = clock() >= self._deadline
-        self._slices -= 1
+        await self._give_way()
+        self.spent = asyncio.get_running_loop().time() >= self._deadline
 
 
 async def measure_left(

@@ -33,16 +33,17 @@ class RecordCache:
         self._missed = 0
         self._order: deque[bytes] = deque()  # insertion order; may include evicted keys
 
-    def add(self, key: bytes, record: Record | None) -> None:
-        """Add a key that is not yet cached."""
+    def add(self, key: bytes, record: Record | None) -> int:
+        """Add a key that is not yet cached, and return its size."""
         records = self.records
         records[key] = record
         self._order.append(key)
-        self.bytes += _size(key, record)
+        self.bytes += (size := _size(key, record))
         while self.bytes > self.bytes_max:
             self.forget(self._order.popleft())
         if len(self._order) > 2 * len(records) + STALE_MIN:
             self._order = deque(records)
+        return size
 
     def note(self, asked: int, missed: int) -> None:
         """Count lookups and misses, and adjust the admission rate."""

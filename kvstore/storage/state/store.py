@@ -24,7 +24,7 @@ import lmdb
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
-from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
+from kvstore.base.limits import KIB, LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
@@ -77,6 +77,8 @@ from kvstore.storage.state.window import read_window
 from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
 SOME_SESSIONS_BYTES = MIB  # size limit of one `some_sessions` call
+PRELOAD_SHARE = 4  # one write's records take at most this part of the cache
+PRELOAD_STEP_BYTES = 64 * KIB  # in the cache, which is about 150 small records
 PAGE_SHARED_BY = 4  # below this many leaf pages per changed key, changes are likely to share pages
 
 _Submitted = tuple[StateJob | DefragJob, list[int]]
@@ -214,6 +216,22 @@ class EnvStateStore(ABC):
             found.append(record)
         cache.note(len(keys), missed)
         return found
+
+    def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
+        tables, cache = self._tables, self._cache
+        room, step = cache.bytes_max // PRELOAD_SHARE, 0
+        for key in keys:
+            if key in tables.active.data or key in cache.records or (tables.frozen and key in tables.frozen.data):
+                continue
+            try:
+                size = cache.add(key, self._find(key))
+            except DamagedRecord:
+                return  # the write reports it, if it needs the record
+            if (room := room - size) <= 0:
+                return
+            if (step := step + size) >= PRELOAD_STEP_BYTES:
+                step = 0
+                yield
 
     def put(self, key: bytes, record: Record) -> Held:
         if self._cache.records:
