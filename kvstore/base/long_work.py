@@ -47,7 +47,7 @@ class LongWork:
         self.apply = Calls(self, share=1)  # large log entries
         self.reads = Calls(self, share=0.25)  # scans and other bulk reads
         self.jobs = Tasks(self, share=0.25)  # listings, watches, snapshots, backups and split searches
-        self.background = Tasks(self, share=0, rest=4)  # what no caller waits for; a fifth of the time at most
+        self.background = Tasks(self, share=0, rest=4)  # scans of whole shards; a fifth of the time at most
         self.between_seconds = 0.0  # the CPU time that was used between slices while work waited
         self._classes: deque[Calls | Tasks] = deque((self.input, self.apply, self.reads, self.jobs, self.background))
         self._runs = False  # `_round` will be called

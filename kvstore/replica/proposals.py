@@ -45,14 +45,14 @@ class ProposedEntry(msgspec.Struct, gc=False, eq=False):
     cost: int = 0
     _keys: tuple[frozenset[bytes], bool] | None = None
 
-    def may_change(self, keys: Iterable[bytes]) -> bool:
-        """False only if applying the entry certainly leaves the records of these user keys as they are."""
+    @property
+    def keys(self) -> frozenset[bytes] | None:
+        """The user keys whose records it can change, or None if there may be others."""
         if self._keys is None:
             writes = [request.write.operations for request in self.requests]
             named, are_all = named_keys([one for operations in writes for one in operations])
             self._keys = frozenset(named), are_all and all(writes)  # admin and maintenance commands list no operations
-        changed, is_exact = self._keys
-        return not (is_exact and changed.isdisjoint(keys))
+        return self._keys[0] if self._keys[1] else None
 
     @property
     def admin(self) -> AdminCommand | None:
@@ -177,10 +177,14 @@ class Proposals:
         head = self.proposed[0] if self.proposed else None
         return head if head is not None and (head.index, head.term) == (index, term) else None
 
-    def between(self, after: int, upto: int, *, term: int) -> list[ProposedEntry] | None:
-        """The entries with an index in (after, upto], if all were proposed here in this term."""
+    def keys_between(self, after: int, upto: int, *, term: int) -> list[frozenset[bytes]] | None:
+        """The keys that each entry in (after, upto] can change, or None if that is not known of them all.
+
+        Invariant: if `upto` is a commit index of `term`, the proposals of that term are the entries in the log.
+        """
         entries = [one for one in self.proposed if after < one.index <= upto and one.term == term]
-        return entries if len(entries) == upto - after else None
+        known = [keys for one in entries if (keys := one.keys) is not None]
+        return known if len(known) == upto - after else None
 
     def take(self, *, index: int, term: int) -> ProposedEntry | None:
         """Remove and return the local proposal for an applied entry, if any. Refuse proposals that it supersedes."""

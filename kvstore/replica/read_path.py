@@ -32,7 +32,6 @@ from raft import ReadState
 
 FOLLOWER_READS = frozenset({Range, NestedTxn})
 FOLLOWER_LAG_MS = 50  # a follower whose earlier reads have waited this long leaves new ones to the leader
-PASSING_FRAMES_MAX = 32  # of a round; they are served in one step
 _LEASE = ReadMode.LEASE  # looking up an enum member costs as much as a call
 
 
@@ -185,22 +184,23 @@ def serve_confirmed(replica: Replica) -> None:
 
 
 def _serve_unaffected(replica: Replica, state: ShardState) -> None:
-    """While apply is behind, answer the gets that would return the same at their read index.
+    """While apply is behind, answer the gets that would return the same at their read index, for up to a slice.
 
-    Invariant: a get passes only entries that this leader proposed in its round's term, so they are the committed ones,
-               and only if none of them can change its keys. Other reads return the shard's revision, so they wait.
+    Other reads return the shard's revision, so they wait.
     """
-    for round_ in list(replica.reads.confirmed):
-        if round_.is_examined:
-            continue
+    perf = replica.environment.clock.perf
+    until = perf() + SLICE_SECONDS
+    for round_ in [one for one in replica.reads.confirmed if not one.is_examined]:
         round_.is_examined = True
-        if (entries := replica.proposals.between(state.applied_index, round_.index, term=round_.term)) is None:
+        if (changed := replica.proposals.keys_between(state.applied_index, round_.index, term=round_.term)) is None:
             continue
-        for request in round_.requests[:PASSING_FRAMES_MAX]:
-            keys = [one.key for one in request.operations if type(one) is Get]
-            is_plain = len(keys) == len(request.operations) and request.max_staleness_ms == LINEARIZABLE
-            if is_plain and not any(entry.may_change(keys) for entry in entries):
-                _serve(replica, request)
+        for request in round_.requests:
+            if request.max_staleness_ms == LINEARIZABLE and all(type(one) is Get for one in request.operations):
+                keys = set(map(traits.first_key, request.operations))
+                if all(map(keys.isdisjoint, changed)):
+                    _serve(replica, request)
+            if perf() > until:
+                return
 
 
 def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:

@@ -176,7 +176,7 @@ async def test_no_get_passes_an_entry_of_another_leader(monkeypatch):
 def test_maintenance_may_change_any_key():
     write = DecodedWrite(Maintain.of(1, []), [])
     request = WriteRequest(frame_id=0, reply=None, deadline_ms=0, write=write, operations=0, bytes=0)
-    assert ProposedEntry(1, 1, 0, [request], 0.0).may_change([b"k"])
+    assert ProposedEntry(1, 1, 0, [request], 0.0).keys is None
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from jepsen.bugs.bug import Store
 from kvstore.base.long_work import Calls, LongWork
-from kvstore.replica.proposals import ProposedEntry
+from kvstore.replica.proposals import Proposals
 
 WORLDS = [
     Store("register", ("transfer", "partition-leader", "restart"), {"read_mode": "index"}),
@@ -29,7 +29,12 @@ def pause_every_entry(patch):
 @pytest.mark.parametrize("world", WORLDS, ids=lambda world: world.workload)
 def test_seeds_pass(world, monkeypatch):
     pause_every_entry(monkeypatch)
-    asked, may_change = [], ProposedEntry.may_change
-    monkeypatch.setattr(ProposedEntry, "may_change", lambda *given: asked.append(may_change(*given)) or asked[-1])
+    known, keys_between = [], Proposals.keys_between
+
+    def recording(*arguments, term):
+        known.append(keys_between(*arguments, term=term))
+        return known[-1]
+
+    monkeypatch.setattr(Proposals, "keys_between", recording)
     assert [world.run(seed).why for seed in (1, 2)] == ["", ""]
-    assert asked, "some gets met an entry that was committed but not applied"
+    assert any(known), "some gets met an entry that was committed but not applied"

@@ -23,7 +23,7 @@ Invariant: a node that does not reply delays at most ROUNDS_MAX rounds. Later on
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -37,7 +37,6 @@ from kvstore.host.reads.shared_rounds import SharedRounds
 from kvstore.operations import Found, Get, Result
 from kvstore.replica.environment import Environment
 from kvstore.replica.frames import check_features
-from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.read_queue import ROUNDS_MAX
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo
@@ -54,8 +53,8 @@ REPLY_WAIT_MS_MAX = 250
 _Waiting = tuple[Gets, list[LedShard | None], ReplyTo]
 _Claim = tuple[LedShard, int, int, dict[int, str]]
 """A shard, its term and read index, and the voters that must confirm them (replica id -> node)."""
-_Partly = dict[LedShard | None, list[ProposedEntry]]
-"""The shards that can serve only some keys, because they have locks or have yet to apply these entries."""
+_Partly = dict[LedShard | None, list[frozenset[bytes]]]
+"""The shards that can serve only some keys, because they have locks or have yet to apply changes of these."""
 
 
 class _Round(msgspec.Struct, gc=False, eq=False):
@@ -195,8 +194,8 @@ class GetQueue:
                     readable.add(shard)
                 if replica.reads.fresh_at_ms < round_.began_ms:
                     replica.reads.fresh_at_ms = round_.began_ms
-            elif replica.committed and (entries := replica.proposals.between(state.applied_index, index, term=term)):
-                partly[shard] = entries
+            elif replica.committed and (keys := replica.proposals.keys_between(state.applied_index, index, term=term)):
+                partly[shard] = keys
             elif replica.raw.has_ready() and self._clock.boot_ms() - round_.began_ms < APPLY_WAIT_MS:
                 self.due = True
                 return False
@@ -254,17 +253,17 @@ class GetQueue:
                 else:
                     self._environment.metrics.reads_linearizable += len(keys)
                     return found  # type: ignore[return-value]  # lists are invariant
+        wanted = set(keys)
+        changed = {(shard, key) for shard, entries in partly.items() for one in entries for key in one & wanted}
         return [
-            self._read_one(shard, key, partly.get(shard, ()))
-            if shard and (shard in readable or shard in partly)
+            self._read_one(shard, key)
+            if shard and (shard in readable or shard in partly) and (shard, key) not in changed
             else HANDED_BACK
             for key, shard in zip(keys, shards, strict=True)
         ]
 
-    def _read_one(self, shard: LedShard, key: bytes, unapplied: Sequence[ProposedEntry]) -> Result:
+    def _read_one(self, shard: LedShard, key: bytes) -> Result:
         """Read with all checks of a Read frame."""
-        if any(entry.may_change((key,)) for entry in unapplied):
-            return HANDED_BACK
         state, operations = shard.replica.state, [Get(0, key)]
         if state is None or check_features(0, operations, state, self._environment):
             return HANDED_BACK

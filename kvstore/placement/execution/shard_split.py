@@ -68,7 +68,7 @@ class ShardSplit:
 
     async def _cut(self, descriptor: ShardDescriptor, key: bytes | None) -> Cut:
         environment = self._host.environment
-        store, give_way = environment.state_store, environment.long_work.slices(descriptor.keyspace).pause
+        store, give_way = environment.state_store, environment.long_work.slices(SYSTEM_KEYSPACE).pause
         data_bytes = self._data_bytes()
         if key is None:
             splits = self._leader().splits
