@@ -30,6 +30,12 @@ def memory_mib(pids: Iterable[int]) -> float:
     return sum(map(int, re.findall(r"RssAnon:\s*(\d+)", statuses))) / 1024
 
 
+def written_bytes(pids: Iterable[int]) -> int:
+    """What the processes have caused to be written to disk so far."""
+    counters = "".join(Path(f"/proc/{pid}/io").read_text() for pid in pids)
+    return sum(map(int, re.findall(r"^write_bytes: (\d+)", counters, re.MULTILINE)))
+
+
 async def output_of(*command: str | Path, variables: Mapping[str, str] | None = None) -> str:
     """Run a command to its end. Raises RuntimeError if it fails."""
     environment = {**os.environ, **(variables or {})}

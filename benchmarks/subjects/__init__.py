@@ -12,6 +12,7 @@ from benchmarks.report import Table
 from benchmarks.run import Run
 from benchmarks.subjects import (
     archive,
+    bulk,
     bystanders,
     changes,
     commands,
@@ -54,7 +55,8 @@ SUBJECTS = {
     "nodes": Subject(nodes.measure, 240, "a model of scaling out, and forwarded requests", uses_h2load=True),
     "repair": Subject(repair.measure, 100, "replacing a lost node, beside release 0.4.0"),
     "idle": Subject(idle.measure, 70, "CPU and memory without requests", uses_etcd=True),
-    "bystanders": Subject(bystanders.measure, 55, "gets beside heavy work", uses_etcd=True),
+    "bystanders": Subject(bystanders.measure, 50, "gets beside heavy work", uses_etcd=True),
+    "bulk": Subject(bulk.measure, 100, "large batches beside release 0.4.0, large Txns beside etcd", uses_etcd=True),
     "overload": Subject(overload.measure, 50, "ten times capacity"),
     "memory": Subject(memory.measure, 750, "peak memory under overload, against a budget of 512 MiB"),
     "security": Subject(throughput.security, 60, "TLS and authentication"),

@@ -15,18 +15,17 @@ from functools import partial
 
 from benchmarks import clusters, etcd
 from benchmarks.grpc_client import GrpcError, connect
-from benchmarks.load import VALUE, Call, closed_loop, key_of, milliseconds, native_call, percentile
+from benchmarks.load import VALUE, Call, key_of, milliseconds, native_call, percentile
 from benchmarks.processes import SecondProcess, kvctl
 from benchmarks.report import MISSING, Table, middle
 from benchmarks.run import Run
 from kvstore.api.etcd import messages as pb
-from kvstore.client import Client, Put
+from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster
 
 LONE_KEY = b"lone"
 PAUSE_SECONDS = 0.005  # without it, the many fast gets between two stalls would hide the stalls
 VALUE_BYTES = 1_000
-BATCHES, BATCH_PUTS = 16, 1_000
 
 
 async def measure(run: Run) -> list[Table]:
@@ -45,7 +44,7 @@ async def measure(run: Run) -> list[Table]:
     return [table]
 
 
-async def _beside(work: Awaitable[float], gets: Sequence[Call]) -> list[float]:
+async def beside(work: Awaitable[float], gets: Sequence[Call]) -> list[float]:
     """The p99 of each get, then the rate that `work` returns."""
     heavy = asyncio.ensure_future(work)
 
@@ -61,7 +60,7 @@ async def _beside(work: Awaitable[float], gets: Sequence[Call]) -> list[float]:
 
 async def _beside_lists(run: Run, table: Table, second: SecondProcess, stores: dict[str, list[str]], keys: int) -> None:
     async def sample(address: str, gets: list[Call]) -> list[float]:
-        return await _beside(second.call(_lists, address, keys, 2 * run.seconds(writes=False)), gets)
+        return await beside(second.call(_lists, address, keys, 2 * run.seconds(writes=False)), gets)
 
     async with AsyncExitStack() as stack:
         sides = {}
@@ -87,11 +86,9 @@ async def _beside_bulk_work(run: Run, table: Table, second: SecondProcess, clust
         for kv in same, other:
             await kv.put(LONE_KEY, VALUE)
         gets = [native_call(kv, "get", itertools.repeat(LONE_KEY)) for kv in (same, other)]
-        table.add("Nothing", *(await _beside(asyncio.sleep(seconds / 2, 0.0), gets))[:2], MISSING)
-        table.add("An import", *await _beside(command("import", str(records)), gets))
-        table.add("Scans", *await _beside(second.call(_scans, cluster.endpoints, seconds / 2), gets))
-        batches = second.call(_batches, cluster.endpoints, seconds)
-        table.add(f"{BATCHES} concurrent batches of {BATCH_PUTS:,} puts", *await _beside(batches, gets))
+        table.add("Nothing", *(await beside(asyncio.sleep(seconds / 2, 0.0), gets))[:2], MISSING)
+        table.add("An import", *await beside(command("import", str(records)), gets))
+        table.add("Scans", *await beside(second.call(_scans, cluster.endpoints, seconds / 2), gets))
 
 
 def _value(number: int) -> bytes:
@@ -115,9 +112,3 @@ async def _scans(endpoints: list[str], seconds: float) -> float:
         while not scanned or time.perf_counter() - began < seconds:
             scanned += sum([1 async for _ in kv.scan()])
     return scanned / (time.perf_counter() - began)
-
-
-async def _batches(endpoints: list[str], seconds: float) -> float:
-    puts = [Put(0, b"batch/%06d" % number, VALUE) for number in range(BATCH_PUTS)]
-    async with Client(endpoints, timeout=clusters.TIMEOUT_SECONDS) as kv:
-        return (await closed_loop([lambda: kv.batch(puts)] * BATCHES, seconds)).rate * BATCH_PUTS

@@ -19,13 +19,15 @@ from kvstore import operations as ops
 from kvstore.client import Client
 
 FACTOR = 10
+REST_CONNECTIONS = 8_000  # near a node's limit; each holds one request
 FRAME_PUTS, BATCH_PUTS = 16, 100
 LEASES, LEASE_SECONDS = 50, 5  # in each of two keyspaces
 
 
 async def measure(run: Run) -> list[Table]:
-    table = Table(["Load", "Peak/s", "Sent/s", "Acknowledged/s", "Rejected/s", "Other errors", "p99, ms", "Node, MiB"])
-    seconds, connections = run.seconds(writes=True), run.size(1_000, 64)
+    rates = ["Peak/s", "Offered/s", "Sent/s", "Acknowledged/s", "Rejected/s"]
+    table = Table(["Load", *rates, "Other errors", "p99, ms", "Node, MiB"])
+    seconds, connections = run.seconds(writes=True), run.size(REST_CONNECTIONS, 64)
     loads = {
         "Mixed writes, 64 streams": ("stream", 64, mixed_frames(run.size(4_000, 200))),
         f"REST puts, {connections:,} connections": ("rest", connections, None),
@@ -46,7 +48,9 @@ async def measure(run: Run) -> list[Table]:
                         peak = await load.capacity(seconds, 64)
                         line = await load.level(FACTOR, FACTOR * peak, 2 * seconds)
                     sent, errors = line.offered - line.unsent, sum(line.other.values())
-                    table.add(name, peak, sent, line.goodput, round(line.refused), errors, line.p99, line.rss)
+                    table.add(
+                        name, peak, line.offered, sent, line.goodput, round(line.refused), errors, line.p99, line.rss
+                    )
                 await other.put("stop", b"1")
                 effects = Table(["During both loads", "Count"])
                 effects.add("Elections", await clusters.elections(cluster) - before)

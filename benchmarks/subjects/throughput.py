@@ -71,7 +71,7 @@ async def scale(run: Run) -> list[Table]:
 
 
 async def security(run: Run) -> list[Table]:
-    table = Table.of_loads("secure", "plain")
+    table = Table(["Secure, relative to plain", "Operations/s", "p50", "p99", "Server CPU"])
     flags = secure_flags(run.folder / "credentials")
     async with clusters.kvstore(run, flags=flags) as secure, clusters.kvstore(run) as plain:
         grant = {"name": "bench", "grants": [{"keyspace": "default", "access": "write"}]}
@@ -83,7 +83,8 @@ async def security(run: Run) -> list[Table]:
                 "secure": partial(clusters.sample, run, secure, workload, CALLERS, token=token),
                 "plain": partial(clusters.sample, run, plain, workload, CALLERS),
             }
-            table.add_load(_label(workload, CALLERS), *(await run.alternate(sides)).values())
+            ours, theirs = (zip(*rounds, strict=True) for rounds in (await run.alternate(sides)).values())
+            table.add(_label(workload, CALLERS), *map(ratio, ours, theirs))
     return [table]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -42,19 +43,21 @@ async def measure(run: Run) -> list[Table]:
 
 
 async def _commits(kv: Client, table: Table, samples: int) -> None:
-    async def commit(*keys: bytes) -> None:
-        done = await kv.txn([Compare(key, "lease", "==", 0) for key in keys], [Put(0, key, VALUE) for key in keys])
+    async def commit(*keys: bytes, results: bool = True) -> None:
+        conditions = [Compare(key, "lease", "==", 0) for key in keys]
+        done = await kv.txn(conditions, [Put(0, key, VALUE) for key in keys], results=results)
         if done.failed is not None:
             raise RuntimeError("an uncontended transaction failed its condition")
 
-    times: dict[str, list[float]] = {"Put": [], "One-shard commit": [], "Two-shard commit": []}
+    times: defaultdict[str, list[float]] = defaultdict(list)
     for _ in range(samples):
         times["Put"].append(await milliseconds(kv.put(b"a", VALUE)))
         times["One-shard commit"].append(await milliseconds(commit(b"b", b"c")))
-        times["Two-shard commit"].append(await milliseconds(commit(b"d", b"z")))
-        for key in b"z", b"d":  # keeps the cleanup of the two-shard commit out of the next put's time
-            await kv.get(key)
-        await kv.put(b"e", VALUE)
+        for name, results in ("Two-shard commit", True), ("Two-shard commit with `results=False`", False):
+            times[name].append(await milliseconds(commit(b"d", b"z", results=results)))
+            for key in b"z", b"d":  # keeps the cleanup of the two-shard commit out of the next request's time
+                await kv.get(key)
+            await kv.put(b"e", VALUE)
     for name, taken in times.items():
         table.add(f"{name}, p50, ms", middle(taken))
 
