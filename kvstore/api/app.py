@@ -98,10 +98,9 @@ def build_app(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
     app[FRONT_END] = FrontEnd(fast_path=fast_path, refusals=refusals, drain_streams=streams.drain)
-    ranges = RangeEndpoint(service, limits=limits, cluster_id=cluster_id)
     endpoints = Endpoints(
         keys=KeyEndpoint(service, limits=limits, bodies=bodies, cluster_id=cluster_id),
-        ranges=ranges,
+        ranges=(ranges := RangeEndpoint(service, limits=limits, cluster_id=cluster_id)),
         txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),

@@ -72,7 +72,8 @@ def test_a_part_is_bounded_in_keys_and_in_bytes():
 
 
 async def test_a_large_response_is_written_in_turns_and_small_ones_overtake_it(server, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(long_work, "SLICE_SECONDS", -1)
+    for name in "SLICE_SECONDS", "SLICE_SECONDS_MAX":  # one piece per slice
+        monkeypatch.setattr(long_work, name, -1)
     client, piece = Client(server), pb.RangeResponse(kvs=[{"value": bytes(MIB)}]).SerializeToString()
     client.h2.update_settings({http2.Setting.INITIAL_WINDOW_SIZE: 64 * MIB})
     client.h2.set_local_window_size(64 * MIB)
