@@ -738,6 +738,8 @@ class Dispatcher:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
-        if pending.block is None and not pending.session:
+        # A read keeps no sign of having been sent. With a route and no failed connection, nothing kept it back.
+        was_sent = pending.mode == LINEARIZABLE and self.routes.keyspace is not None and not self.nodes.errors()
+        if pending.block is None and not pending.session and not was_sent:
             return self._unreachable()
         return Unavailable("no answer within the deadline")
