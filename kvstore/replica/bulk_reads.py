@@ -3,6 +3,9 @@
 A read enters this queue once it may be served. Any later state of the shard is at least as recent, so waiting here
 weakens neither a linearizable read nor a stale one. The scheduler divides the time among keyspaces.
 
+A read of the past must first go through all later history, a part at a time. It continues in this queue. If its caller
+sent it again for each part, every part would wait for apply, and under bulk writes history would grow faster.
+
 Invariant: `cost` is exactly the sum over the queued reads.
 Invariant: frames take turns only while they hold less than HELD_BYTES_MAX of results. Then the first runs to its end,
            or until its reply is full.
@@ -17,8 +20,9 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import COST_BYTES, FRAME_COST_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.operations import Page, ReadOperation, Result, encode, traits
-from kvstore.operations.etcd import Ranged
+from kvstore.operations import GetAt, Page, ReadOperation, Result, encode, traits
+from kvstore.operations.etcd import Range, Ranged
+from kvstore.operations.snapshots import ScanAt
 from kvstore.replica.admission import Admission
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import ReadRequest, refusal
@@ -28,11 +32,19 @@ from kvstore.wire.stream import Refused
 
 HELD_BYTES_MAX = STREAM_REPLY_BYTES_MAX
 ITEM_BYTES = 32  # beside its key and value
+REPEATS_MAX = 64  # then, or after half of its timeout, an unfinished read of the past returns to its caller
 RANGE_COST_MAX = 4  # what the ranges of a frame may add to its cost if it is served in one step
 
 
 def is_bulk(request: ReadRequest) -> bool:
     return request.cost > len(request.operations) + RANGE_COST_MAX
+
+
+def is_unfinished(request: ReadRequest, results: Sequence[Result]) -> bool:
+    """Whether the frame reads only the past, and one of its reads needs more history. Other reads should not wait
+    for that."""
+    operations = request.operations
+    return all(map(_reads_past, operations)) and any(map(_continuation, operations, results))
 
 
 class BulkRead(msgspec.Struct, gc=False, eq=False):
@@ -41,6 +53,7 @@ class BulkRead(msgspec.Struct, gc=False, eq=False):
     results: list[Result] = []
     size: int = 0  # of the results, encoded
     steps: int = 0
+    repeats: int = 0
 
 
 class BulkReads:
@@ -76,6 +89,7 @@ class BulkReads:
         if isinstance(results, Refused):
             request.answer(results)
         elif results is not None:
+            results = self._without_unfinished(head, results)
             size = sum(map(_size_of, results))
             self._environment.metrics.keyspace_cost[keyspace] += _work_of(results, size)
             head.results += results
@@ -93,6 +107,19 @@ class BulkReads:
         if self.queue and self.queue[0] is head:  # otherwise the replica has stopped
             self._pop()
         return None
+
+    def _without_unfinished(self, read: BulkRead, results: list[Result]) -> list[Result]:
+        """The results of a part, up to the first read that should continue in a later step."""
+        request, first = read.request, len(read.results)
+        for at, result in enumerate(results):
+            if (rest := _continuation(request.operations[first + at], result)) is not None:
+                is_late = 2 * self._environment.clock.boot_ms() > request.arrived_ms + request.deadline_ms
+                if is_late or read.repeats >= REPEATS_MAX or not all(map(_reads_past, request.operations)):
+                    break
+                read.repeats += 1
+                request.operations = [*request.operations[: first + at], rest, *request.operations[first + at + 1 :]]
+                return results[:at]
+        return results
 
     def _pop(self) -> None:
         self._held -= self.queue[0].size
@@ -113,6 +140,19 @@ def _next_part(operations: Sequence[ReadOperation], first: int) -> Sequence[Read
         if traits.cost((operation,)) > 1:
             return part[: count or 1]
     return part
+
+
+def _reads_past(operation: ReadOperation) -> bool:
+    return isinstance(operation, ScanAt | GetAt) or (type(operation) is Range and operation.revision > 0)
+
+
+def _continuation(operation: ReadOperation, result: Result) -> ReadOperation | None:
+    """What to read next, if the result only says that there is more history to go through."""
+    if type(result) is int:
+        return msgspec.structs.replace(operation, revision=result) if type(operation) is GetAt else None
+    if type(result) is Ranged and type(operation) is Range:
+        return operation if operation.revision and result.cursor == operation.start else None
+    return operation if result is None and isinstance(operation, ScanAt) else None
 
 
 def _size_of(result: Result) -> int:
