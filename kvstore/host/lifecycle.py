@@ -46,7 +46,7 @@ class Lifecycle:
         self.core = core
         self.environment = environment
         self.split_apply = SplitApply(core, environment)
-        self.merge_apply = MergeApply(core, environment)
+        self.merge_apply = MergeApply(core, environment, self.split_apply.on_parent_gone)
         core.applier.hand_over = self.merge_apply.hand_over
         self._admitting: set[int] = set()
 
@@ -361,7 +361,7 @@ class Lifecycle:
             for replica in self.core.replicas.values()
             if replica.state is not None
             and is_over(replica.state.descriptor, newer)
-            and not self._has_children_to_come(replica.group)
+            and not self._has_children_to_come(replica)
         ]
 
     def is_awaited(self, source: Replica, leaving: Collection[int]) -> bool:
@@ -376,9 +376,10 @@ class Lifecycle:
                 return True
         return False
 
-    def _has_children_to_come(self, group: int) -> bool:
-        awaiting_replay = any(identity.parent == group for identity in self.split_apply.awaiting_replay.values())
-        return awaiting_replay or self.is_needed_by_replay(group)
+    def _has_children_to_come(self, replica: Replica) -> bool:
+        """A stopped replica replays no split, and once its shard is merged away, no leader is left to rebuild it."""
+        parents = [identity.parent for identity in self.split_apply.awaiting_replay.values()]
+        return (replica.group in parents and not replica.failed) or self.is_needed_by_replay(replica.group)
 
 
 def _holds(log: GroupLog, image: ShardImage) -> bool:

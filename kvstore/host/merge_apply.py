@@ -22,7 +22,7 @@ Invariant: live ranges never overlap: the source is removed in the same step tha
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -45,7 +45,9 @@ class Leaving:
 class MergeApply:
     """Tracks merge sources until their removal is durable."""
 
-    def __init__(self, core: HostCore, environment: Environment) -> None:
+    def __init__(self, core: HostCore, environment: Environment, on_gone: Callable[[int], None]) -> None:
+        """`on_gone` gets each source's group once its tombstone is written."""
+        self._on_gone = on_gone
         self.core = core
         self.environment = environment
         self._unflushed: dict[int, Leaving] = {}  # by group: sources whose removal is not flushed yet
@@ -116,6 +118,7 @@ class MergeApply:
         self.core.tombstones[group] = replica_id = max(replica_id, self.core.tombstones.get(group, 0))
         identity = ReplicaIdentity(replica_id=replica_id, tombstone=True)
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], nobody_waits)
+        self._on_gone(group)
 
     # -- start -----------------------------------------------------------------------------------------------------
 
