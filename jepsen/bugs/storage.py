@@ -85,6 +85,19 @@ BUGS = (
         world=Store("scan", ("kill-all",), {**_CRASHES_UNDER_LOAD, "flush_ms": 100, "clients": 20}, _ONE_MORE_COMMIT),
     ),
     Bug(
+        name="shared-value-freed-early",
+        says="A value that a record and a history block both name is counted once, so it goes with the first of them.",
+        seen="classic (a reference that is not counted)",
+        patches=(
+            Edit(
+                "kvstore.storage.state.shared_values:StateWriter._count",
+                "self.count_changes[name] += 1",
+                "self.count_changes[name] = 1",
+            ),
+        ),
+        world=Store("txn-append", ("kill",), {"flush_ms": 100}),
+    ),
+    Bug(
         name="log-cut-before-flush",
         says="The log is compacted up to the applied index instead of the flushed index.",
         seen="classic",

@@ -8,6 +8,7 @@ from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing, too_much
 from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.ranges import Broken
+from jepsen.sim.shared_values import miscounted
 
 QUIET_SECONDS = 0.5
 
@@ -17,6 +18,9 @@ async def at_the_end(cluster: SimCluster, invariants: InvariantChecker) -> None:
     await _whole(cluster, invariants)
     invariants.check_bounds()
     _same(cluster, invariants)
+    for name, machine in cluster.machines.items():
+        if not machine.damaged and (how := miscounted(machine.disk.state_env.current.data)):
+            raise Broken("state", f"on {name}, {how}")
     invariants.check()
     names = cluster.running
     stopped = [asyncio.get_running_loop().create_task(cluster.stop(name)) for name in names]

@@ -24,7 +24,7 @@ from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inspection import Inspection, Inspections
 from kvstore.storage.inventory.audit import Audited
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX, END, LOG_LAYOUT, STATE_LAYOUT
-from kvstore.storage.keys import DATA, LONG, SESSION, parse_log_key, shard_of
+from kvstore.storage.keys import DATA, LONG, SESSION, VALUE, parse_log_key, shard_of
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.planes import HISTORY, block_ranges, in_ranges, without_plane
 from kvstore.storage.state.long_keys import heads_of
@@ -56,6 +56,7 @@ class Scrubber:
         self._wanted = asyncio.Event()  # a pass that begins after this moment
         self._is_urgent = False  # the running pass holds rebuilds back
         self._seen: set[int] = set()  # groups in which this pass has found damage
+        self._damaged_values: set[bytes] = set()  # that this pass has found
         self._health.scrub.protected = state.listed_to == END
         self._repairs.on_damage = self.suspect
         self._repairs.on_repaired = self._wanted.set
@@ -108,12 +109,15 @@ class Scrubber:
     async def _pass(self) -> None:
         self._is_urgent = self._repairs.files_suspect
         self._seen.clear()
+        self._damaged_values.clear()
         known = self._repairs.damaged_groups()
         for inspections in (self._log.inspections, self._state.inspections):
             await self._check_allocation(inspections)
             position = b""
             while position < END:
                 position = await self._check_records(inspections, position)
+        if self._damaged_values and not self._seen and not self._environment.disk_full:
+            await self._recount_values()
         self._repairs.found_intact([group for group in known if group not in self._seen])
         if not self._wanted.is_set():
             self._repairs.files_suspect = False
@@ -122,6 +126,14 @@ class Scrubber:
                 store.inspections.discard_damaged_file()
         self._health.scrub.protected = self._state.listed_to == END
         self._health.on_scrubbed()
+
+    async def _recount_values(self) -> None:
+        """Repair what belongs to no shard: the counts of shared values, and values that no record names."""
+        logger.warning("%s has damaged counts or unused values; counting its shared values again", STATE_LAYOUT.file)
+        self._environment.metrics.damaged_records += 1
+        counted = asyncio.Event()
+        self._state.recount_values(counted.set)
+        await counted.wait()
 
     async def _check_allocation(self, inspections: Inspections) -> None:
         failed = False
@@ -141,14 +153,15 @@ class Scrubber:
 
     async def _check_records(self, inspections: Inspections, position: bytes) -> bytes:
         """Run one step, and return the position of the next."""
+        step = position, STEP_BYTES, self._damaged_values
         with inspections.open() as inspection, suppress(FileDamaged):
-            result = await self._step(inspection, partial(inspection.check_records, position, STEP_BYTES))
+            result = await self._step(inspection, partial(inspection.check_records, *step))
             if not (result.faults or inspection.lost):
                 return await self._end_step(inspection, result)
         states = {group: replica.state for group, replica in self._replicas.items()}
         with inspections.open() as inspection:
             try:
-                result = await self._step(inspection, partial(inspection.check_records, position, STEP_BYTES))
+                result = await self._step(inspection, partial(inspection.check_records, *step))
                 heads = await self._step(inspection, partial(heads_of, result.faults, inspection.links))
             except FileDamaged:
                 if inspection.lost:
@@ -161,6 +174,7 @@ class Scrubber:
                 for group, replica in self._replicas.items()
                 if replica.state is not None and replica.state is states.get(group)
             }
+            result.note_values(self._damaged_values)
             for key, head in heads.items():
                 self._report(inspection, key, head, result.faults[key], replicas)
             return await self._end_step(inspection, result)
@@ -203,7 +217,7 @@ class Scrubber:
                 is_new = self._repairs.report_entry(replica, index, error)
             else:
                 self._log.journaled.store_now()
-        else:
+        elif not key.startswith(VALUE):  # the records that name it are reported instead
             for replica in replicas.values():
                 if _needs(replica, head):
                     self._seen.add(replica.group)

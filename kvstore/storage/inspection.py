@@ -8,7 +8,7 @@ Invariant: once `lost` is set, pages may have been reused, and the results of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -49,9 +49,9 @@ class Inspection:
             self._reader.close()
             self._on_close(self)
 
-    def check_records(self, low: bytes, bytes_max: int) -> Audited:
+    def check_records(self, low: bytes, bytes_max: int, damaged_values: Collection[bytes] = ()) -> Audited:
         with self._source() as (source, listed_to):
-            return audit(source, self.layout, listed_to, low, bytes_max=bytes_max)
+            return audit(source, self.layout, listed_to, low, bytes_max=bytes_max, damaged_values=damaged_values)
 
     def check_allocation(self, bytes_max: int) -> Iterator[None]:
         """See `lmdb_pages.check_allocation`. Each step reads about `bytes_max`."""

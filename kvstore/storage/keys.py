@@ -3,6 +3,7 @@
 A log key is group (8) | kind (1) | index (8), big-endian, so a group's entries are adjacent and ordered. A state key
 starts with one letter:
 
+    c  name (12)                          a shared value (`state.shared_values`); followed by 0x00, its count
     d  full key (keyspace and user key)   data; has no shard id, so splits and merges move nothing
     d  plane (1) | ...                    plane records and history blocks (`planes`)
     k  hash (32) | 0x00 | rest            the rest of a long key (`state.long_keys`)
@@ -15,7 +16,7 @@ starts with one letter:
     z  end of a range                     a block of the inventory (`inventory`)
 
 Invariant: these layouts are stored on disk; changing one requires a new FORMAT_VERSION.
-Invariant: data keys sort by full key, and entries by index.
+Invariant: data keys sort by full key, and entries by index. Shared values sort before the records that name them.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ _LOG_KEY = struct.Struct(">QBQ")
 LOG_KEY_FORMAT = _LOG_KEY.format
 LOG_KEY_BYTES = _LOG_KEY.size
 _U64 = struct.Struct(">Q")
+_NAME_BYTES = 12
 
 NODE = 0
 """The group number reserved for the node's own records."""
@@ -61,6 +63,7 @@ def parse_log_key(key: bytes | memoryview) -> tuple[int, int, int]:
     return group, kind, index
 
 
+VALUE = b"c"
 DATA = b"d"
 LONG = b"k"
 IMAGE = b"i"
@@ -72,6 +75,19 @@ COMMIT = b"y"
 INVENTORY = b"z"
 
 STAMP = META + b"stamp"
+
+
+def value_key(name: bytes) -> bytes:
+    return VALUE + name
+
+
+def count_key(name: bytes) -> bytes:
+    return VALUE + name + b"\0"
+
+
+def value_name(key: bytes) -> bytes:
+    """The name in the key of a shared value or its count."""
+    return key[len(VALUE) : len(VALUE) + _NAME_BYTES]
 
 
 def image_key(shard: int) -> bytes:

@@ -311,6 +311,7 @@ class MemoryStateStore(EnvStateStore):
     """`protocol.StateStore` on a MemoryDisk."""
 
     forgotten_at_once = 8  # small, so that simulated shards also need a flush before removal
+    shared_bytes_min = 6  # small, so that most simulated values are shared and some are not
 
     def __init__(
         self,

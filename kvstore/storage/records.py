@@ -117,9 +117,9 @@ def split_data(raw: bytes) -> tuple[int, int, int, bytes]:
     return mod, create, version, raw[_DATA_HEAD_BYTES:-CRC_BYTES]
 
 
-def data_bytes(key: bytes, raw: bytes | None) -> int:
+def data_bytes(key: bytes, record_bytes: int) -> int:
     """The size of the full key plus the value, or 0 if there is no record."""
-    return 0 if raw is None else len(key) + len(raw) - _DATA_BYTES_MIN
+    return record_bytes and len(key) + record_bytes - _DATA_BYTES_MIN
 
 
 def decode_pairs(pairs: Iterable[tuple[bytes, bytes]], hidden: Container[bytes]) -> list[tuple[bytes, Record]]:

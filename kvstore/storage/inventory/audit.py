@@ -3,25 +3,28 @@
 The scrub does this in steps. Startup, defragmentation and `kvctl recover` do it for a whole file.
 
 Invariant: a step reports every damaged record in the range that it returns as covered.
+Invariant: a record that names a damaged shared value counts as damaged, so that its shard is rebuilt.
 """
 
 from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
 from typing import Protocol
 
 from kvstore.base.key_ranges import prefix_end
-from kvstore.storage import records
+from kvstore.storage import records, reduced
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX, END, Block, Commit, Layout, Pair, difference, is_sealed
 from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.keys import VALUE, value_key
 from kvstore.storage.lmdb_pages import BadPage, OnBadPage, refuse
 
 FAULTS_MAX = 256  # a step ends once it has found this many
+DAMAGED_VALUES_MAX = 100_000  # with more, every shared value counts as damaged
 _KEY, _RECORD = itemgetter(0), itemgetter(1)
 _OWN_CHECKSUM = itemgetter(slice(-records.CRC_BYTES, None))
 
@@ -50,6 +53,11 @@ class Audited:
     end: bytes = END  # of the range that it covered
     faults: dict[bytes, str] = field(default_factory=dict)  # what is wrong with each damaged record
 
+    def note_values(self, damaged_values: set[bytes]) -> None:
+        """Add the keys of damaged shared values and counts, which the following steps need."""
+        if len(damaged_values) < DAMAGED_VALUES_MAX:
+            damaged_values.update(key for key in self.faults if key.startswith(VALUE))
+
 
 def read_listed_to(source: Source, transaction: int, layout: Layout, *, shared: bool) -> bytes:
     """`Commit.listed_to` of the source's transaction. Raises FileDamaged. For `shared`, see `open_inventory`."""
@@ -69,7 +77,15 @@ def _find_commit(source: Source, layout: Layout) -> Commit | None:
     return Commit.decode(layout, raw) if key == layout.commit_key else None
 
 
-def audit(source: Source, layout: Layout, listed_to: bytes, low: bytes, *, bytes_max: int) -> Audited:
+def audit(
+    source: Source,
+    layout: Layout,
+    listed_to: bytes,
+    low: bytes,
+    *,
+    bytes_max: int,
+    damaged_values: Collection[bytes] = (),
+) -> Audited:
     """Check about `bytes_max` of records from `low` on. Raises FileDamaged unless rebuilding shards would repair it."""
     result = Audited()
     listing = _Listing(blocks(source, layout, low, listed_to))
@@ -82,6 +98,8 @@ def audit(source: Source, layout: Layout, listed_to: bytes, low: bytes, *, bytes
             if some[0][0] < own_high and end > own_low:
                 some = [pair for pair in some if not layout.owns(pair[0])]
             _compare(layout, some, *listing.take(end), listed_to, result.faults)
+            if damaged_values or result.faults:
+                _check_names(some, damaged_values, result.faults)
             if bytes_max <= 0 or len(result.faults) >= FAULTS_MAX:
                 result.end = end
                 return result
@@ -93,9 +111,10 @@ def audit(source: Source, layout: Layout, listed_to: bytes, low: bytes, *, bytes
 
 def audit_all(source: Source, layout: Layout, listed_to: bytes) -> Iterator[tuple[bytes, str]]:
     """Every damaged record, and what is wrong with it. Raises FileDamaged like `audit`."""
-    position = b""
+    position, damaged_values = b"", set[bytes]()
     while position < END:
-        result = audit(source, layout, listed_to, position, bytes_max=1 << 62)
+        result = audit(source, layout, listed_to, position, bytes_max=1 << 62, damaged_values=damaged_values)
+        result.note_values(damaged_values)
         yield from result.faults.items()
         position = result.end
 
@@ -151,6 +170,15 @@ def _compare(
             if not layout.is_replicated(key):
                 raise layout.broken(layout.differs(key, how))
             faults[key] = how
+
+
+def _check_names(stored: list[Pair], damaged_values: Collection[bytes], faults: dict[bytes, str]) -> None:
+    for key, raw in stored:
+        if (parsed := reduced.parse(key, raw)) is not None and (
+            len(damaged_values) >= DAMAGED_VALUES_MAX
+            or any(value in damaged_values or value in faults for value in map(value_key, parsed.names))
+        ):
+            faults.setdefault(key, "has a damaged value")
 
 
 def compare(

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
+from typing import Self
 
 import lmdb
 
@@ -32,14 +33,14 @@ class Writer(Reader):
         self._open: list[Block] = []  # oldest first
         self._current = _NO_BLOCK
 
-    @staticmethod
+    @classmethod
     @contextmanager
-    def transaction(env: lmdb.Environment, layout: Layout) -> Iterator[Writer]:
+    def transaction(cls, env: lmdb.Environment, layout: Layout) -> Iterator[Self]:
         """Commits unless the body raises. Raises FileDamaged or lmdb.Error."""
         if not ends_in_file(env):
             raise layout.broken("the number of its last page is damaged")
         with env.begin(write=True) as txn:
-            writer = Writer(txn, layout, last_commit(txn, layout, txn.id() - 1).listed_to)
+            writer = cls(txn, layout, last_commit(txn, layout, txn.id() - 1).listed_to)
             yield writer
             writer.finish()
 

@@ -9,6 +9,7 @@ history blocks, whose keys are sequential.
 
 Invariant: while a run exists, LMDB alone is inconsistent: reads overlay the frozen table, and no snapshot starts.
 Invariant: a run is settled before any other write; after a crash, at the next startup.
+Invariant: a run holds no reduced record, because only stored records keep a shared value alive.
 Invariant: settling is idempotent, because a run holds complete records.
 Invariant: writing the run resolves the frozen table's blind puts (except over corrupt records), so reads stay correct
            while LMDB changes underneath.
@@ -18,6 +19,7 @@ Called by: state.store, on its writer thread and at startup.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -29,7 +31,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KIB
-from kvstore.storage import records
+from kvstore.storage import records, reduced
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer
@@ -40,6 +42,7 @@ from kvstore.storage.state import long_keys
 from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, drop_shard, put_image
 from kvstore.storage.state.long_keys import HEAD_BYTES, locate
 from kvstore.storage.state.memtable import MemTable
+from kvstore.storage.state.shared_values import StateWriter, expand
 
 SETTLED_AT_ONCE = 4_096
 """Keys settled per transaction, unless the node's memory allows fewer."""
@@ -65,6 +68,7 @@ class FlushJob:
     drop: Sequence[int]
     settled_at_once: int = SETTLED_AT_ONCE
     history: Sequence[Sequence[BlockRange]] = ()  # the blocks to write; the others are already compacted
+    shared_bytes_min: int = sys.maxsize  # see `shared_values`
     images: dict[int, ShardImage] = field(default_factory=dict)  # as they were written
     damaged: list[bytes] = field(default_factory=list)  # full keys, see `StateStore.take_damaged`
     _is_durable: bool = False
@@ -95,7 +99,7 @@ class FlushJob:
                 put_image(txn, group, image)
                 _write_sessions(txn, group, change.sessions, checkpoint)
 
-    def _write_changes(self, txn: Writer, checkpoint: Callable[[], None], *, by_run: bool) -> None:
+    def _write_changes(self, txn: StateWriter, checkpoint: Callable[[], None], *, by_run: bool) -> None:
         self._write_blocks(txn, checkpoint)
         if by_run:
             self._write_run(txn, checkpoint)
@@ -104,17 +108,17 @@ class FlushJob:
             _put_all(txn, some)
             checkpoint()
 
-    def _write_blocks(self, txn: Writer, checkpoint: Callable[[], None]) -> None:
+    def _write_blocks(self, txn: StateWriter, checkpoint: Callable[[], None]) -> None:
         needed = block_ranges(chain.from_iterable(self.history))
         for keys in self.table.ordered_chunks(STEP_KEYS * 8, HISTORY, HISTORY_END):
             for key in keys:
                 block = self.table.data.get(key)
                 if type(block) is Record and in_ranges(key, needed):
                     stored = DATA + key
-                    txn.put(stored, records.encode_data(stored, block))
+                    txn.put(stored, txn.reduced_block(stored, block, self.shared_bytes_min, checkpoint))
                 checkpoint()
 
-    def _changed(self, txn: Writer) -> Iterator[list[Stored]]:
+    def _changed(self, txn: StateWriter) -> Iterator[list[Stored]]:
         """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""
         data, grown, unverified = self.table.data, self._grown, txn.txn.get
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
@@ -133,7 +137,7 @@ class FlushJob:
                 if type(record) is BlindPut:
                     try:
                         old = txn.get(place)
-                        below = None if old is None else records.decode_data(stored, old)
+                        below = None if old is None else records.decode_data(stored, expand(txn, stored, old))
                     except FileDamaged:
                         raise
                     except DamagedRecord:
@@ -143,15 +147,19 @@ class FlushJob:
                 else:
                     old = unverified(place)  # only its size matters
                 raw = None if record is None else records.encode_data(stored, record)
+                size = 0 if raw is None else len(raw)
                 if key >= start:
-                    grown[group] += records.data_bytes(key, raw) - records.data_bytes(key, old)
+                    old_size = 0 if old is None else reduced.whole_size(place, old)
+                    grown[group] += records.data_bytes(key, size) - records.data_bytes(key, old_size)
+                if size >= self.shared_bytes_min and record is not None and raw is not None:
+                    raw = txn.reduced_record(place, record, raw)
                 some.append((stored, raw))
-                if len(some) >= STEP_KEYS or (raw is not None and len(raw) >= LARGE_VALUE_BYTES):
+                if len(some) >= STEP_KEYS or size >= LARGE_VALUE_BYTES:
                     yield some
                     some = []
         yield some
 
-    def _store_unresolved(self, txn: Writer, key: bytes, put: BlindPut) -> None:
+    def _store_unresolved(self, txn: StateWriter, key: bytes, put: BlindPut) -> None:
         """Store a blind put as a damaged record, since its version depends on one that cannot be read.
 
         That record must go: a later repair of the file could find it intact, and it would then hide the put.
@@ -162,12 +170,12 @@ class FlushJob:
         long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
         txn.mark_damaged(locate(stored))
 
-    def _write_run(self, txn: Writer, checkpoint: Callable[[], None]) -> None:
+    def _write_run(self, txn: StateWriter, checkpoint: Callable[[], None]) -> None:
         part: list[Stored] = []
         number = size = 0
         for some in self._changed(txn):
             for stored, raw in some:
-                if raw is not None and len(raw) >= IN_PLACE_BYTES:
+                if raw is not None and (len(raw) >= IN_PLACE_BYTES or raw.startswith(reduced.MARK)):
                     long_keys.put(txn, stored, raw)
                     continue
                 part.append((stored, raw))

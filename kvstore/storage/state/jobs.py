@@ -1,4 +1,4 @@
-"""Paced jobs of the state thread other than flushes: install a snapshot, destroy a shard, free memory.
+"""Paced jobs of the state thread other than flushes: install a snapshot, destroy a shard, recount, free memory.
 
 Invariant: every step is idempotent, so `run` can restart after MapFullError.
 Invariant: a range's incomplete marker is durable before its first key changes.
@@ -19,15 +19,17 @@ from kvstore.base.limits import KIB
 from kvstore.storage import records
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.writer import Writer
-from kvstore.storage.keys import image_key, incomplete_key, session_end, session_prefix
+from kvstore.storage.keys import VALUE, image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import Done, ShardImage, nobody_waits
 from kvstore.storage.state import long_keys
 from kvstore.storage.state.chunks import Pair, stored_ranges
+from kvstore.storage.state.shared_values import StateWriter, recount
 
 STEP_KEYS = 32  # keys between pacer checkpoints
 LARGE_VALUE_BYTES = 16 * KIB  # a value this large is followed by its own checkpoint
 CLEAR_KEYS_PER_COMMIT = 10_000
+CLEAR_VALUES_PER_COMMIT = 1_000  # shared ones, which lie scattered
 
 
 class StateWork:
@@ -42,13 +44,14 @@ class StateWork:
         self.committed_id = 0  # id of the last committed transaction
 
     @contextmanager
-    def transaction(self, *, paced: bool) -> Iterator[Writer]:
+    def transaction(self, *, paced: bool) -> Iterator[StateWriter]:
         """A durable transaction. If `paced`, its body must call `pacer.checkpoint`; the commit is never paced."""
-        with Writer.transaction(self._env, STATE_LAYOUT) as txn:
+        with StateWriter.transaction(self._env, STATE_LAYOUT) as txn:
             if paced:
                 self.pacer.start()
             try:
                 yield txn
+                txn.store_counts(self.pacer.checkpoint if paced else nobody_waits)
             finally:
                 if paced:
                     self.pacer.stop()
@@ -61,10 +64,12 @@ class StateWork:
         while remaining:
             budget = CLEAR_KEYS_PER_COMMIT
             with self.transaction(paced=True) as txn:
-                while remaining and (
-                    budget := long_keys.delete_range(txn, *remaining[0], budget, self.pacer.checkpoint)
-                ):
-                    remaining.popleft()
+                while remaining and budget > 0 and len(txn.count_changes) < CLEAR_VALUES_PER_COMMIT:
+                    step = min(budget, STEP_KEYS)
+                    unused = long_keys.delete_range(txn, *remaining[0], step, self.pacer.checkpoint)
+                    budget -= step - unused
+                    if unused:
+                        remaining.popleft()
                     self.pacer.checkpoint()
             if remaining:
                 self.release_pages()
@@ -148,6 +153,17 @@ class ListJob:
         with work.transaction(paced=True) as txn:
             if txn.listed_to < self.end:
                 txn.list_stored(txn.listed_to, self.end, work.pacer.checkpoint)
+
+
+class RecountJob:
+    """Corrects the counts of shared values, which damage may have left too high or unreadable."""
+
+    def run(self, work: StateWork) -> None:
+        low: bytes | None = VALUE
+        while low is not None:
+            with work.transaction(paced=True) as txn:
+                low = recount(txn, low, work.pacer.checkpoint)
+            work.release_pages()
 
 
 @dataclass(frozen=True, slots=True)

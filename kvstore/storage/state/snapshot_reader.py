@@ -20,6 +20,7 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, SnapshotHeader
 from kvstore.storage.state.chunks import RECORDS_MAX, Cut, encode_chunk, stored_ranges
 from kvstore.storage.state.long_keys import iterate
+from kvstore.storage.state.shared_values import expand
 from kvstore.storage.state.window import read_window
 
 # Each chunk of a Raft snapshot costs a loop iteration here and a commit on the receiver. A shard beyond the usual split
@@ -88,6 +89,7 @@ class LmdbSnapshot:
             if start >= high:
                 continue
             for key, raw in iterate(self._txn, max(low, start), high):
+                raw = expand(self._txn, key, raw)
                 if not cut.add(key, raw):
                     return cut, key
                 records.check(key, raw)

@@ -52,6 +52,7 @@ from kvstore.storage.protocol import (
     dismantled,
     nobody_waits,
 )
+from kvstore.storage.reduced import MARK
 from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
 from kvstore.storage.state.flush_job import SCATTERED_KEY_BYTES, SETTLED_AT_ONCE, FlushJob, has_run, settle
@@ -63,6 +64,7 @@ from kvstore.storage.state.jobs import (
     InstallChunk,
     InstallFinish,
     ListJob,
+    RecountJob,
     StateJob,
     StateWork,
 )
@@ -71,6 +73,7 @@ from kvstore.storage.state.long_keys import HEAD_BYTES, locate
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
 from kvstore.storage.state.record_cache import RecordCache
+from kvstore.storage.state.shared_values import SHARED_BYTES_MIN, expand
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.storage.state.tables import Tables
 from kvstore.storage.state.window import read_window
@@ -91,6 +94,7 @@ class EnvStateStore(ABC):
 
     forgotten_at_once = 16_384
     """The most unflushed changes that one step of the loop may discard."""
+    shared_bytes_min = SHARED_BYTES_MIN
 
     def __init__(
         self,
@@ -185,7 +189,9 @@ class EnvStateStore(ABC):
         except DamagedRecord as error:
             error.data_key = without_plane(key)  # a long key's place does not tell it
             raise
-        return None if raw is None else records.decode_data(stored, raw)
+        if raw is None:
+            return None
+        return records.decode_data(stored, expand(self._txn, stored, raw) if raw >= MARK else raw)
 
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Read keys and cache them, unlike `get`, whose keys are usually overwritten next. Raises DamagedRecord."""
@@ -416,7 +422,8 @@ class EnvStateStore(ABC):
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:
         table, kept = self._tables.take_frozen(changes)
         history = [change.image.history for change in changes.values()]
-        job = FlushJob(table, kept, tuple(drop), self._settled_at_once, history)
+        shared_bytes_min = self.shared_bytes_min if self._may_share_values() else sys.maxsize
+        job = FlushJob(table, kept, tuple(drop), self._settled_at_once, history, shared_bytes_min)
 
         def flushed() -> None:
             self._tables.drop_frozen()
@@ -434,6 +441,9 @@ class EnvStateStore(ABC):
                 self._submit(self._blocks.job(self._images.values()), nobody_waits, nobody_waits)
 
         self._submit(job, flushed, done)
+
+    def _may_share_values(self) -> bool:
+        return True
 
     def take_damaged(self) -> list[bytes]:
         damaged, self._damaged = self._damaged, []
@@ -549,6 +559,10 @@ class EnvStateStore(ABC):
 
     def extend_inventory(self, end: bytes, done: Done) -> None:
         self._submit(ListJob(end), nobody_waits, done)
+
+    def recount_values(self, done: Done) -> None:
+        """This reads all records if there are shared values, and flushes wait meanwhile."""
+        self._submit(RecountJob(), nobody_waits, done)
 
     @property
     def is_writing(self) -> bool:
@@ -670,6 +684,10 @@ class LmdbStateStore(EnvStateStore):
         store._directory = directory
         return store
 
+    def _may_share_values(self) -> bool:
+        """Not while an earlier release may open the directory: it could not read them."""
+        return self._directory is None or not self._directory.is_shared
+
     def close(self) -> None:
         super().close()
         directory, self._directory = self._directory, None
@@ -681,6 +699,8 @@ class LmdbStateStore(EnvStateStore):
 
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the file without its free pages; see `DefragJob.result`."""
+        if not only_if_wasteful:
+            self.recount_values(nobody_waits)
         job = DefragJob(self.file, STATE_LAYOUT, only_if_wasteful=only_if_wasteful)
         self._submit(job, nobody_waits, job.finish)
         self._rewrites += 1
