@@ -23,7 +23,7 @@ from kvstore.client import Client, Put
 from kvstore.testing.process_cluster import ProcessCluster
 
 CALLERS, BATCH_PUTS, TXN_PUTS = 16, 1_000, 128
-LARGE_VALUE, LARGE_KEYS = random.Random(3).randbytes(4_000), 5_000
+LARGE_BYTES, LARGE_KEYS = 4_000, 5_000
 SETTLE_SECONDS = 0.5  # for followers, and for etcd's periodic commit
 
 
@@ -90,6 +90,7 @@ async def _amplification(
     addresses: list[str], pids: Sequence[int], keys: int, flush: Callable[[], Awaitable[None]]
 ) -> float:
     """Each pass writes every key once and is flushed, so that no version is spared the disk. The first only inserts."""
+    rng = random.Random(3)
     async with etcd.connections(await etcd.leader_of(addresses), 2) as pool:
 
         async def write_all() -> int:
@@ -97,7 +98,7 @@ async def _amplification(
 
             async def caller(at: int) -> None:
                 for number in numbers:
-                    await etcd.put(pool[at % len(pool)], b"large/" + key_of(number), LARGE_VALUE)
+                    await etcd.put(pool[at % len(pool)], b"large/" + key_of(number), rng.randbytes(LARGE_BYTES))
 
             await asyncio.gather(*map(caller, range(len(pool) * etcd.CALLERS_PER_CONNECTION)))
             await asyncio.sleep(SETTLE_SECONDS)
@@ -105,7 +106,7 @@ async def _amplification(
             return written_bytes(pids)
 
         first, *later = [await write_all() for _ in range(4)]
-    return (later[-1] - first) / (len(later) * len(pids) * keys * (len(LARGE_VALUE) + len(b"large/" + key_of(0))))
+    return (later[-1] - first) / (len(later) * len(pids) * keys * (LARGE_BYTES + len(b"large/" + key_of(0))))
 
 
 async def _send_batches(endpoints: list[str], seconds: float) -> float:
