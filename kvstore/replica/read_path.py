@@ -109,7 +109,9 @@ def _answer_by_lease(replica: Replica, request: ReadRequest) -> bool:
             return False
         request.answer(results)
         return True
-    if (state.locks.parts and LOCKED in results) or not raw.lease_valid(clock.boot_ms()):
+    if (state.locks.parts and LOCKED in results) or is_unfinished(request, results):
+        return False
+    if not raw.lease_valid(clock.boot_ms()):
         return False
     environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
     if replica.splits.key_sample.is_due(len(results)):

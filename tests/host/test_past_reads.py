@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.base.config import ReadMode
 from kvstore.base.limits import MIB
 from kvstore.operations import Get, GetAt, Put
 from kvstore.operations.etcd import Range
@@ -35,9 +36,10 @@ async def test_a_scan_finishes_in_one_request(monkeypatch, limit):
         assert leader.replica.bulk_reads.cost == 0
 
 
+@pytest.mark.parametrize("mode", ReadMode)
 @simulated
-async def test_gets_finish_in_one_request(monkeypatch):
-    async with World(nodes=1) as world:
+async def test_gets_finish_in_one_request(monkeypatch, mode):
+    async with World(read_mode=mode) as world:
         leader, revision = await with_history(world, monkeypatch)
         answer = await read(leader, *[GetAt(0, key, revision) for key in (b"z", b"a", b"never")])
         assert [found and found.value for found in answer.results] == [None, b"old", None]
