@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
+from collections.abc import Hashable
 from itertools import count
 from typing import Generic, TypeVar
 
-Keyspace = int | str  # its number or its name
+Keyspace = Hashable  # its number or its name, or whatever else tells whose an item is
 T = TypeVar("T")
 
 

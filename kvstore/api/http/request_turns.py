@@ -11,8 +11,9 @@ Invariant: queues take turns, so the number of one keyspace's connections does n
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
+
+from kvstore.base.fair_queue import FairQueue, Keyspace
 
 REQUESTS_PER_TURN = 64  # 5 to 15 ms
 
@@ -22,7 +23,7 @@ class RequestTurns:
 
     def __init__(self) -> None:
         self._left = REQUESTS_PER_TURN  # 0 while a turn is scheduled, as one is whenever requests wait
-        self._waiting: dict[Hashable, deque[Callable[[], None]]] = {}  # in turn order; no queue is empty
+        self._waiting: FairQueue[Callable[[], None]] = FairQueue()
 
     def admit(self) -> bool:
         """Whether a request may begin now. Otherwise call `wait`."""
@@ -33,17 +34,14 @@ class RequestTurns:
             asyncio.get_running_loop().call_soon(self._turn)
         return True
 
-    def wait(self, queue: Hashable, begin: Callable[[], None]) -> None:
+    def wait(self, queue: Keyspace, begin: Callable[[], None]) -> None:
         """Call `begin` once, in a later iteration. It must not raise."""
         assert not self._left
-        self._waiting.setdefault(queue, deque()).append(begin)
+        self._waiting.add(queue, begin)
 
     def _turn(self) -> None:
         self._left = REQUESTS_PER_TURN
         while self._waiting and self.admit():
-            name = next(iter(self._waiting))
-            queue = self._waiting.pop(name)
-            begin = queue.popleft()
-            if queue:
-                self._waiting[name] = queue
+            begin = self._waiting.pop()
+            self._waiting.charge(1)
             begin()
