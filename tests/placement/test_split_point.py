@@ -156,6 +156,29 @@ async def test_long_keys_split_at_a_prefix(suffix: bytes) -> None:
         await find_middle(filled({suffix + b"1": 1, suffix + b"2": 1}), descriptor(), 6_000, LongWork().next_step)
 
 
+async def test_a_search_gets_its_share_of_a_busy_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests take 40 ms of every iteration, and a page 1 ms. With one page per slice, this would take 19 s."""
+    sizes = {b"k%04d" % number: 91 for number in range(8_000)}
+    store, now, loop = filled(sizes), 0.0, asyncio.get_running_loop()
+
+    def requests() -> None:
+        nonlocal now, busy
+        now += 0.04
+        busy = loop.call_soon(requests)
+
+    def page(*args, read=store.page, **options):
+        nonlocal now
+        now += 0.001
+        return read(*args, **options)
+
+    monkeypatch.setattr("kvstore.placement.execution.split_point.SLICE_KEYS", 25)
+    monkeypatch.setattr(store, "page", page)
+    busy = loop.call_soon(requests)
+    cut = await find_middle(store, descriptor(), total(sizes), LongWork(lambda: now).slices(0).pause)
+    busy.cancel()
+    assert cut.key == PREFIX + b"k4000" and now < 3
+
+
 async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {b"k%04d" % number: 91 for number in range(8_000)}
     store, now = filled(sizes), 0.0
