@@ -117,6 +117,11 @@ def split_data(raw: bytes) -> tuple[int, int, int, bytes]:
     return mod, create, version, raw[_DATA_HEAD_BYTES:-CRC_BYTES]
 
 
+def data_value(raw: bytes) -> memoryview:
+    """The value alone, neither copied nor verified."""
+    return memoryview(raw)[_DATA_HEAD_BYTES:-CRC_BYTES]
+
+
 def data_bytes(key: bytes, record_bytes: int) -> int:
     """The size of the full key plus the value, or 0 if there is no record."""
     return record_bytes and len(key) + record_bytes - _DATA_BYTES_MIN

@@ -194,15 +194,17 @@ async def test_a_crash_within_a_flush_leaves_the_counts_right(memory, transactio
     shard.check(memory.state())
 
 
-async def test_a_snapshot_holds_whole_records(backend, tmp_path):
+async def test_a_snapshot_holds_whole_records_and_its_history_is_shared_again(backend, tmp_path):
     shard = Shard(backend.state())
     for number in range(3):
         shard.write({b"a": value_of(number), b"b" * 600: value_of(-number - 10)})
     await shard.flush()
     receiver = LmdbBackend(asyncio.get_running_loop(), tmp_path / "receiver")
-    await install(store := receiver.state(), *take_snapshot(shard.store, 2))
+    header, chunks = take_snapshot(shard.store, 2)
+    assert b"".join(chunks).count(value_of(0)) == 2
+    await install(store := receiver.state(), header, chunks)
     shard.check(store)
-    assert not [key for key in stored(store) if key.startswith(VALUE)]
+    assert [copies(store, value_of(number)) for number in range(3)] == [1, 1, 2]
     receiver.close()
 
 

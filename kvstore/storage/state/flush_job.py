@@ -115,7 +115,8 @@ class FlushJob:
                 block = self.table.data.get(key)
                 if type(block) is Record and in_ranges(key, needed):
                     stored = DATA + key
-                    txn.put(stored, txn.reduced_block(stored, block, self.shared_bytes_min, checkpoint))
+                    whole = records.encode_data(stored, block)
+                    txn.put(stored, txn.reduced_block(stored, whole, self.shared_bytes_min, checkpoint))
                 checkpoint()
 
     def _changed(self, txn: StateWriter) -> Iterator[list[Stored]]:

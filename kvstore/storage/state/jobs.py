@@ -19,8 +19,9 @@ from kvstore.base.limits import KIB
 from kvstore.storage import records
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.writer import Writer
-from kvstore.storage.keys import VALUE, image_key, incomplete_key, session_end, session_prefix
+from kvstore.storage.keys import DATA, VALUE, image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
+from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import Done, ShardImage, nobody_waits
 from kvstore.storage.state import long_keys
 from kvstore.storage.state.chunks import Pair, stored_ranges
@@ -105,12 +106,18 @@ class InstallBegin:
 
 @dataclass(frozen=True, slots=True)
 class InstallChunk:
+    """Only history shares its values. Records arrive in key order, which would scatter the writes of theirs."""
+
     pairs: Sequence[Pair]
+    shared_bytes_min: int
 
     def run(self, work: StateWork) -> None:
         with work.transaction(paced=True) as txn:
             for number, (key, raw) in enumerate(self.pairs):
-                long_keys.put(txn, key, raw)
+                if key.startswith(DATA + HISTORY):
+                    txn.put(key, txn.reduced_block(key, raw, self.shared_bytes_min, work.pacer.checkpoint))
+                else:
+                    long_keys.put(txn, key, raw)
                 if number % STEP_KEYS == 0 or len(raw) >= LARGE_VALUE_BYTES:
                     work.pacer.checkpoint()
 

@@ -1,7 +1,7 @@
 """Stores a large value once, although its record and two changes in the history contain it.
 
-The flush stores the value under a name when it writes the history block of the put. That block, the record, and later
-the block of the change that replaces the record are stored *reduced* (storage/reduced.py): they only name the value.
+The value is stored under a name when the history block of the put is. That block, the record, and later the block of
+the change that replaces the record are stored *reduced* (storage/reduced.py): they only name the value.
 The value is deleted with the last of them. All this is local to the file: readers and snapshots get whole records.
 
 Invariant: a value's count is the number of times that stored records name it. It is stored only if it is not 1.
@@ -114,12 +114,11 @@ class StateWriter(Writer):
 
     # -- reducing; the caller must store the result in this transaction
 
-    def reduced_block(self, stored: bytes, block: Record, bytes_min: int, checkpoint: Checkpoint) -> bytes:
-        """Encode a history block, and store its new values of `bytes_min` or more."""
-        whole = records.encode_data(stored, block)
+    def reduced_block(self, stored: bytes, whole: bytes, bytes_min: int, checkpoint: Checkpoint) -> bytes:
+        """Store a history block's new values of `bytes_min` or more."""
         gaps: list[Gap] = []
         at = 0
-        for value, revision, is_new in _large_values(block.value, bytes_min):
+        for value, revision, is_new in _large_values(whole, bytes_min):
             # MessagePack puts the length first. A wrong match only leaves the value in its block.
             at = whole.find(bytes((len(value) & 0xFF,)) + value[:_SOUGHT_BYTES], at) + 1
             if not at:
@@ -181,8 +180,9 @@ class StateWriter(Writer):
             super().delete(value_key(name))
 
 
-def _large_values(block: bytes, bytes_min: int) -> Iterator[tuple[bytes, int, bool]]:
+def _large_values(whole: bytes, bytes_min: int) -> Iterator[tuple[bytes, int, bool]]:
     """(value, its revision, whether the change wrote it), in the order of the encoding."""
+    block = records.data_value(whole)
     if len(block) < bytes_min or _are_mostly_small(block, bytes_min):
         return
     try:
@@ -195,7 +195,7 @@ def _large_values(block: bytes, bytes_min: int) -> Iterator[tuple[bytes, int, bo
                 yield found.value, found.mod_revision, is_new
 
 
-def _are_mostly_small(block: bytes, bytes_min: int) -> bool:
+def _are_mostly_small(block: memoryview, bytes_min: int) -> bool:
     """Spares decoding a block of many small changes, by the length in its header (MessagePack's `array 16`)."""
     return block[0] == 0xDC and len(block) < int.from_bytes(block[1:3]) * bytes_min // 4
 

@@ -422,8 +422,7 @@ class EnvStateStore(ABC):
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:
         table, kept = self._tables.take_frozen(changes)
         history = [change.image.history for change in changes.values()]
-        shared_bytes_min = self.shared_bytes_min if self._may_share_values() else sys.maxsize
-        job = FlushJob(table, kept, tuple(drop), self._settled_at_once, history, shared_bytes_min)
+        job = FlushJob(table, kept, tuple(drop), self._settled_at_once, history, self._shared_from())
 
         def flushed() -> None:
             self._tables.drop_frozen()
@@ -442,8 +441,9 @@ class EnvStateStore(ABC):
 
         self._submit(job, flushed, done)
 
-    def _may_share_values(self) -> bool:
-        return True
+    def _shared_from(self) -> int:
+        """The size from which values are shared."""
+        return self.shared_bytes_min
 
     def take_damaged(self) -> list[bytes]:
         damaged, self._damaged = self._damaged, []
@@ -494,7 +494,7 @@ class EnvStateStore(ABC):
         progress = self._installs.get(group)
         assert progress is not None, f"shard {group}: a chunk without install_begin"
         pairs = progress.accept(data)
-        self._submit(InstallChunk(pairs), nobody_waits, done)
+        self._submit(InstallChunk(pairs, self._shared_from()), nobody_waits, done)
 
     def install_finish(self, header: SnapshotHeader, done: Done, *, drop: Sequence[int] = ()) -> None:
         group = header.group
@@ -684,9 +684,9 @@ class LmdbStateStore(EnvStateStore):
         store._directory = directory
         return store
 
-    def _may_share_values(self) -> bool:
-        """Not while an earlier release may open the directory: it could not read them."""
-        return self._directory is None or not self._directory.is_shared
+    def _shared_from(self) -> int:
+        """None are while an earlier release may open the directory: it could not read them."""
+        return sys.maxsize if self._directory is not None and self._directory.is_shared else self.shared_bytes_min
 
     def close(self) -> None:
         super().close()
