@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -301,6 +302,8 @@ class ShardRouter:
         usable = self._has_replica(route.id)
         if usable and (stale or self._host.leads(route.id)):
             return await self.ask_here(frame)
+        if stale:
+            return await self._ask_any_replica(route, frame)
         if type(frame) is Read and (answer := await self._followers.ask(route, frame, here=usable)) is not None:
             return answer
         if (detour := self._detour(route, frame)) is None:
@@ -312,6 +315,19 @@ class ShardRouter:
                     self._map.forget_leader(route.id, address)
                     raise
         return await self.forwarder.ask(detour, msgspec.structs.replace(frame, forward=True))
+
+    async def _ask_any_replica(self, route: Route, frame: Mutate | Read) -> Results | Refused:
+        """For a stale read: the leader if it can be reached, or else another replica, which answers by itself. A detour
+        would not do, since a replica relays to its last leader even if that is gone."""
+        own, reaches = self.environment.config.advertise_address, self.forwarder.reaches
+        addresses = [address for _, address, _ in route.replicas if address not in (own, route.address)]
+        self.environment.rng.shuffle(addresses)
+        if route.address is not None and route.address != own:
+            addresses.insert(0, route.address)
+        for address in sorted(addresses, key=reaches, reverse=True):
+            with suppress(Unavailable):  # it was not sent
+                return await self.forwarder.ask(address, frame)
+        raise Unavailable("no replica can be reached")
 
     def _detour(self, route: Route, frame: Mutate | Read) -> str | None:
         """The address of a replica that can relay the frame, if the leader cannot be reached from here."""
