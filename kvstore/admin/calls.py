@@ -261,6 +261,7 @@ class Deletions(Struct):
     cluster: str = ""
     keyspaces: list[int] = []
     groups: list[int] = []
+    names: dict[str, int] = {}  # of the keyspaces that exist, as far as the node knows; since 0.5
 
 
 @operation(META_SECONDS_MAX, effect=False)

@@ -1,4 +1,4 @@
-"""Deletes keyspaces, and applies deletions on this node.
+"""Deletes keyspaces, applies deletions on this node, and asks other nodes for what it may have missed.
 
 One policy change commits a deletion. Every node learns of it with the policy and purges its own replicas
 (host/keyspace_purge), so no shard needs a leader or a majority.
@@ -80,15 +80,21 @@ class KeyspaceDeletion:
         self._host.purge.add_keyspaces(numbers)
 
     async def run(self) -> None:
-        """Ask other nodes about empty, leaderless replicas. Without a snapshot they do not know their keyspace."""
+        """Ask other nodes about empty, leaderless replicas, which do not know their keyspace without a snapshot.
+
+        Also ask while the meta leader has not confirmed this node's names. They are not stored outside the meta group,
+        so a node that restarts while that has no majority could otherwise serve no named keyspace.
+        """
         environment = self._host.environment
         while True:
             await asyncio.sleep(QUERY_SECONDS)
-            if not environment.deleted_keyspaces:
-                continue
-            empty = [one.group for one in self._host.core.replicas.values() if one.state is None and is_leaderless(one)]
-            if empty:
+            replicas = self._host.core.replicas.values() if environment.deleted_keyspaces else ()
+            empty = [one.group for one in replicas if one.state is None and is_leaderless(one)]
+            if empty or self._lacks_names():
                 await self._query_peers(empty[:NAMED_MAX])
+
+    def _lacks_names(self) -> bool:
+        return not self._router.keyspaces.certain and META_SHARD not in self._host.core.replicas
 
     async def catch_up(self) -> None:
         """Before serving, ask other nodes for missed deletions. A shard whose majority was down would otherwise serve
@@ -106,6 +112,7 @@ class KeyspaceDeletion:
                 if response.cluster == self._policy.cache.cluster:  # another cluster may have taken the address
                     self._apply(set(response.keyspaces))
                     self._host.purge.add_groups(response.groups)
+                    self._router.keyspaces.learn(response.names)
 
         known = {*environment.config.join, *(place.address for place in environment.addresses.values())}
         others = sorted(known - {environment.config.advertise_address})
@@ -113,7 +120,8 @@ class KeyspaceDeletion:
 
     async def _deletions_here(self, *, groups: list[int]) -> calls.Deletions:
         purged = list(filter(self._host.purge.is_purged, groups))
-        return calls.Deletions(self._policy.cache.cluster, sorted(self._router.keyspaces.deleted), purged)
+        names = self._router.keyspaces.numbers()
+        return calls.Deletions(self._policy.cache.cluster, sorted(self._router.keyspaces.deleted), purged, names)
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""This node's cache of keyspace names, filled from its meta replica and from the meta leader.
+"""This node's cache of keyspace names, filled from its meta replica, from the meta leader, or else from other nodes.
 
 Invariant: a name's number only rises, when it is created again, and a deleted number never returns.
 Invariant: a missing name proves nothing until `certain` is set, because a restarted or partitioned node may have stale

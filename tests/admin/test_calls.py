@@ -89,7 +89,7 @@ found_shard {"record":"90","policy":4} {}
 learn_keyspaces {"numbers":{"a":2}} {}
 resolve_keyspace {"name":"a"} {"name":"a","number":2}
 delete_keyspace {"name":"a","number":2} {}
-deletions {"groups":[]} {"cluster":"c","keyspaces":[2],"groups":[]}
+deletions {"groups":[]} {"cluster":"c","keyspaces":[2],"groups":[],"names":{"a":3}}
 set_tenant {"name":"a","changes":{"suspended":true,"rate_limit":0}} {"number":2}
 set_alarm {"number":2,"member":18446744073709551615,"kind":"NOSPACE","raised":true} {"changed":true}
 tenant_usage {"report":USAGE} {"1":{"used_bytes":7}}

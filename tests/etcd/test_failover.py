@@ -93,6 +93,52 @@ def test_increments_and_a_watch_are_exact_across_a_leader_kill():
     assert 0 in known.values(), "the writers never conflicted"
 
 
+def holders(cluster, keyspace):
+    """The names of the nodes with a replica of the keyspace with that number, the leader first."""
+    replicas = {
+        name: replica
+        for name, node in cluster.nodes.items()
+        for replica in list(node.host.core.replicas.values())
+        if replica.state is not None and replica.state.descriptor.keyspace == keyspace
+    }
+    return sorted(replicas, key=lambda name: not replicas[name].is_leader)
+
+
+@pytest.mark.slow
+def test_a_node_without_a_replica_asks_the_one_that_is_left():
+    with EtcdCluster(4) as cluster:
+        with GrpcClient(cluster.etcd_address("n1")) as client:
+            revision = client.call("Put", key=KEY, value=b"0").header.revision
+        cluster.wait_agreed()
+        leader, follower, left = holders(cluster, 2)
+        (outsider,) = set(cluster.nodes) - {leader, follower, left}
+        cluster.kill(follower)
+        cluster.kill(leader)
+        with GrpcClient(cluster.etcd_address(outsider)) as client:
+            assert client.call("Status").header.revision == revision
+            assert client.call("Range", key=KEY, serializable=True).kvs[0].value == b"0"
+
+
+@pytest.mark.slow
+def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_peer():
+    with EtcdCluster(4) as cluster:
+        with GrpcClient(cluster.etcd_address("n1")) as client:
+            revision = client.call("Put", key=KEY, value=b"0").header.revision
+        cluster.wait_agreed()
+        meta = holders(cluster, 0)
+        (outsider,) = set(cluster.nodes) - set(meta)
+        for name in meta[:2]:
+            cluster.kill(name)
+        cluster.stop(outsider)
+        cluster.start(outsider)
+
+        def status():
+            with contextlib.suppress(Refused), GrpcClient(cluster.etcd_address(outsider)) as client:
+                return client.call("Status")
+
+        assert eventually(status).header.revision == revision
+
+
 @pytest.mark.slow
 def test_status_reports_the_members_own_figures_without_a_leader():
     with EtcdCluster() as cluster, GrpcClient(cluster.etcd_address("n1")) as client:
