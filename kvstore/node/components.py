@@ -44,6 +44,7 @@ class NodeStores:
     file_watch: FileWatch | None = None
     exclude_earlier_releases: Callable[[], None] = lambda: None
     room_bytes: Callable[[], int] = lambda: sys.maxsize  # until the disk is full, as of the last `is_full`
+    reserved_bytes: Callable[[], int] = lambda: 0  # for another user; not part of `space`
 
 
 class MemberStore(Protocol):

@@ -69,7 +69,7 @@ from kvstore.service.shards import Shards
 from kvstore.service.tenants import Tenants
 from kvstore.service.watch.hub import WatchHub
 from kvstore.storage.directory import HEALTH, DataDirectory, DiskWatch
-from kvstore.storage.disk_watch import disk_space
+from kvstore.storage.disk_watch import disk_space, reserved_bytes
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.gauges import add_storage_gauges
 from kvstore.storage.log.store import LmdbLogStore
@@ -441,6 +441,7 @@ class Node:
             file_watch,
             directory.exclude_earlier_releases,
             lambda: watch.room_bytes,
+            partial(reserved_bytes, directory.path),
         )
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:
@@ -592,6 +593,7 @@ class Node:
             placement,
             gossip=self.gossip.driver,
             space=stores.space,
+            reserved_bytes=stores.reserved_bytes,
             send=placement.send_report,
             set_snapshot_rate=transport.set_snapshot_rate,
         )

@@ -142,8 +142,9 @@ class PlacementDriver:
         else:
             self.view.stopped.pop(report.node, None)
         self._conditions[report.node] = {
-            "capacity_bytes": report.capacity_bytes,
-            "used_bytes": _rounded(report.used_bytes),
+            "capacity_bytes": report.capacity_bytes - report.reserved_bytes,
+            "reserved_bytes": report.reserved_bytes,
+            "used_bytes": _rounded(report.used_bytes - report.reserved_bytes),
             "reusable_bytes": _rounded(report.reusable_bytes),
             "ailments": report.ailments,
         }

@@ -63,6 +63,9 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     stopped: tuple[int, ...] = ()  # shards whose local replica has failed
     health: HealthRecord | None = None  # before 0.5.0, `disk_full` and `disk_slow` are all that a node tells
     reusable_bytes: int = 0  # of `used_bytes`: free pages inside the state file
+    reserved_bytes: int = 0
+    """Of `capacity_bytes` and `used_bytes`: blocks that only another user may fill. Earlier releases include them in
+    both, so all must, or nodes would seem to differ in size during an upgrade."""
 
     @property
     def ailments(self) -> tuple[str, ...]:
@@ -188,6 +191,7 @@ class Reporter:
         *,
         health: Callable[[], HealthRecord] = HealthRecord,
         reusable_bytes: Callable[[], int] = lambda: 0,
+        reserved_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`replicas`: the host's replicas by group id. `space` returns the disk's (free, total) bytes."""
         self._node = node
@@ -195,6 +199,7 @@ class Reporter:
         self._space = space
         self._health = health
         self._reusable_bytes = reusable_bytes
+        self._reserved_bytes = reserved_bytes
         self._meters: dict[int, _Meter] = {}  # of the shards that are led here
         self._full = True
 
@@ -239,12 +244,12 @@ class Reporter:
                 meter.reported = report
                 changed.append(report)
         given_up = tuple((group, meter.reported.term) for group, meter in before.items() if meter.reported is not None)
-        (free, total), health = self._space(), self._health()
+        (free, total), reserved, health = self._space(), self._reserved_bytes(), self._health()
         return NodeReport(
             self._node,
             full,
-            total,
-            total - free,
+            total + reserved,
+            total + reserved - free,
             tuple(changed),
             given_up,
             disk_full=Ailment.DISK_FULL in health.ailments,
@@ -253,6 +258,7 @@ class Reporter:
             stopped=tuple(stopped[:NAMED_MAX]),
             health=health,
             reusable_bytes=self._reusable_bytes(),
+            reserved_bytes=reserved,
         )
 
 

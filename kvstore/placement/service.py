@@ -56,6 +56,7 @@ class PlacementService:
         space: Callable[[], tuple[int, int]],
         send: Callable[[str], Awaitable[Answer]],
         set_snapshot_rate: Callable[[int], None] = lambda bytes_per_second: None,
+        reserved_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`space` returns the disk's (free, total) bytes. `send` delivers a packed report to a remote meta leader,
         or raises KVError. `set_snapshot_rate` applies the cluster setting to this node."""
@@ -71,6 +72,7 @@ class PlacementService:
             space,
             health=lambda: environment.health.record,
             reusable_bytes=lambda: environment.state_store.sizes()["reclaimable_bytes"],
+            reserved_bytes=reserved_bytes,
         )
         self._replica_gc = ReplicaCollector(host.core.replicas)
         self._changed = asyncio.Event()

@@ -39,8 +39,16 @@ def disk_space(path: Path) -> tuple[int, int]:
     """(free for this user, total) bytes of the file system. As in the percentage of `df`, blocks that are reserved for
     another user count neither as used nor towards the total."""
     found = os.statvfs(path)
-    reserved = max(0, found.f_bfree - found.f_bavail)
-    return found.f_bavail * found.f_frsize, (found.f_blocks - reserved) * found.f_frsize
+    return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize - _reserved(found)
+
+
+def reserved_bytes(path: Path) -> int:
+    """What `disk_space` leaves out of the total."""
+    return _reserved(os.statvfs(path))
+
+
+def _reserved(found: os.statvfs_result) -> int:
+    return max(0, found.f_bfree - found.f_bavail) * found.f_frsize
 
 
 def free_bytes_wanted(path: Path) -> int:

@@ -9,6 +9,8 @@ import pytest
 from kvstore.base.errors import Conflict, Invalid, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.model.observed import NodeView
+from kvstore.placement.model.view import View
 from kvstore.placement.reports import Reporter, pack, report_shard, unpack_node, unpack_shard
 from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
@@ -34,6 +36,16 @@ async def test_a_leader_reports_its_shards_once_and_then_what_is_new() -> None:
         assert told.collect(3.0).led == first.led
         assert unpack_node(pack(first)) == first
         assert unpack_shard(pack(shard)) == shard
+
+
+def test_reserved_blocks_do_not_shrink_a_share_beside_an_earlier_release() -> None:
+    """Equal disks of 100 GiB, of which 60 are reserved. Only the newer node says so."""
+    new = Reporter("new", {}, lambda: (30 << 30, 40 << 30), reserved_bytes=lambda: 60 << 30).collect(1.0)
+    assert (new.capacity_bytes, new.used_bytes, new.reserved_bytes) == (100 << 30, 70 << 30, 60 << 30)
+    view = View()
+    view.put_node(NodeView(id="new", name="new", capacity_bytes=40 << 30, reserved_bytes=new.reserved_bytes))
+    view.put_node(NodeView(id="old", name="old", capacity_bytes=100 << 30))
+    assert view.shares() == {"new": 0.5, "old": 0.5}
 
 
 @simulated

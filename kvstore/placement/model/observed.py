@@ -27,11 +27,17 @@ class NodeView:
     down_since: float = 0.0
     draining: bool = False
     capacity_bytes: int = 0  # of the disk; 0 = not known yet
+    reserved_bytes: int = 0  # for another user, beside the capacity; earlier releases report them as used capacity
     used_bytes: int = 0
     reusable_bytes: int = 0  # of `used_bytes`; a replica that has left frees pages, but does not shrink the file
     ailments: tuple[str, ...] = ()  # from its health record; with any, it transfers its leaders away by itself
     recovering: bool = False  # on probation
     silent: bool = False  # up but not reporting, so its leaders are unknown
+
+    @property
+    def disk_bytes(self) -> int:
+        """What its share follows. Unlike the capacity, it is the same in every release."""
+        return self.capacity_bytes + self.reserved_bytes
 
     @property
     def disk_full(self) -> bool:

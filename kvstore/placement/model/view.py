@@ -263,7 +263,7 @@ class View:
             staying = [node for node in self.nodes.values() if not node.draining and not self.is_lost(node.id)]
             lost_at = [node.down_since for node in staying if node.health == Health.DOWN]
             self._shares_until = min(lost_at, default=float("inf")) + self.thresholds.dead_after_seconds
-            capacities = {node.id: node.capacity_bytes for node in staying}
+            capacities = {node.id: node.disk_bytes for node in staying}
             zones = {node.id: node.zone for node in staying}
             hosts = {node.id: node.host or node.id for node in staying}
             self._shares = node_shares(capacities, zones, self.sizes, hosts)
@@ -283,7 +283,7 @@ class View:
         if count not in self._preferred:
             zones = {node: self._staying[node][0] for node in staying}
             hosts = {node: self._staying[node][1] for node in staying}
-            parts = node_parts({node: self.nodes[node].capacity_bytes for node in staying}, zones, hosts, count)
+            parts = node_parts({node: self.nodes[node].disk_bytes for node in staying}, zones, hosts, count)
             held = {nodes: len(shards) for nodes, shards in self.sets.items() if len(nodes) == count}
             self._preferred[count] = choose_sets(parts, {node: (zones[node], hosts[node]) for node in staying}, held)
         return self._preferred[count]
