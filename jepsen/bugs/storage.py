@@ -91,8 +91,8 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.storage.state.shared_values:StateWriter._count",
-                "self.count_changes[name] += 1",
-                "self.count_changes[name] = 1",
+                "changes[name] += 1",
+                "changes[name] = 0",
             ),
         ),
         world=Store("txn-append", ("kill",), {"flush_ms": 100}),

@@ -24,7 +24,7 @@ from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inspection import Inspection, Inspections
 from kvstore.storage.inventory.audit import Audited
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX, END, LOG_LAYOUT, STATE_LAYOUT
-from kvstore.storage.keys import DATA, LONG, SESSION, VALUE, parse_log_key, shard_of
+from kvstore.storage.keys import COUNTS, DATA, LONG, SESSION, VALUE, parse_log_key, shard_of
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.planes import HISTORY, block_ranges, in_ranges, without_plane
 from kvstore.storage.state.long_keys import heads_of
@@ -217,7 +217,7 @@ class Scrubber:
                 is_new = self._repairs.report_entry(replica, index, error)
             else:
                 self._log.journaled.store_now()
-        elif not key.startswith(VALUE):  # the records that name it are reported instead
+        elif not key.startswith((COUNTS, VALUE)):  # the records that name a value are reported instead
             for replica in replicas.values():
                 if _needs(replica, head):
                     self._seen.add(replica.group)

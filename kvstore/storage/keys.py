@@ -3,7 +3,8 @@
 A log key is group (8) | kind (1) | index (8), big-endian, so a group's entries are adjacent and ordered. A state key
 starts with one letter:
 
-    c  name (12)                          a shared value (`state.shared_values`); followed by 0x00, its count
+    b  start of a name (7)                the counts of the shared values with such names
+    c  name (12)                          a shared value (`state.shared_values`)
     d  full key (keyspace and user key)   data; has no shard id, so splits and merges move nothing
     d  plane (1) | ...                    plane records and history blocks (`planes`)
     k  hash (32) | 0x00 | rest            the rest of a long key (`state.long_keys`)
@@ -30,7 +31,7 @@ _LOG_KEY = struct.Struct(">QBQ")
 LOG_KEY_FORMAT = _LOG_KEY.format
 LOG_KEY_BYTES = _LOG_KEY.size
 _U64 = struct.Struct(">Q")
-_NAME_BYTES = 12
+_COUNTED_TOGETHER_BYTES = 7  # so the values of 256 consecutive revisions share a record of counts
 
 NODE = 0
 """The group number reserved for the node's own records."""
@@ -63,6 +64,7 @@ def parse_log_key(key: bytes | memoryview) -> tuple[int, int, int]:
     return group, kind, index
 
 
+COUNTS = b"b"
 VALUE = b"c"
 DATA = b"d"
 LONG = b"k"
@@ -77,17 +79,9 @@ INVENTORY = b"z"
 STAMP = META + b"stamp"
 
 
-def value_key(name: bytes) -> bytes:
-    return VALUE + name
-
-
-def count_key(name: bytes) -> bytes:
-    return VALUE + name + b"\0"
-
-
-def value_name(key: bytes) -> bytes:
-    """The name in the key of a shared value or its count."""
-    return key[len(VALUE) : len(VALUE) + _NAME_BYTES]
+def counts_key(name: bytes) -> bytes:
+    """The key of the record that counts this shared value."""
+    return COUNTS + name[:_COUNTED_TOGETHER_BYTES]
 
 
 def image_key(shard: int) -> bytes:

@@ -14,7 +14,7 @@ from kvstore.state.history import Settings
 from kvstore.state.maintenance import Configure
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
-from kvstore.storage.keys import DATA, INVENTORY, VALUE, LogKind, log_key
+from kvstore.storage.keys import COUNTS, DATA, INVENTORY, VALUE, LogKind, log_key
 from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import LogWrite, nobody_waits
 from kvstore.storage.records import seal
@@ -69,20 +69,20 @@ async def test_a_cold_record_that_vanishes_is_restored_without_an_election(role)
 
 
 async def share_a_value(world, node):
-    """Return the stored keys of a new shared value and of its count."""
+    """Return the stored keys of a new shared value's count, and of the value."""
     leader = await world.leader()
     leader.replica.maintainer.stage(leader.replica.state, Configure(Settings(1, 600_000, 1 << 20)))
     await asyncio.sleep(1)
     await leader.mutate(Put(0, b"shared", b"a long value"))
     await asyncio.sleep(3)
-    return [key for key in node.disk.state_env.current.keys if key.startswith(VALUE)]
+    return [key for key in node.disk.state_env.current.keys if key.startswith((COUNTS, VALUE))]
 
 
 @simulated
 async def test_a_damaged_shared_value_has_its_shard_rebuilt():
     async with scrubbed() as (world, _):
         node = world.others(await world.leader())[0]
-        value, _ = await share_a_value(world, node)
+        _, value = await share_a_value(world, node)
         node.disk.state_env.flip(value, 0)
         await world.until(lambda: findings(node) == [(STATE_FILE, SHARD, "rebuilt")], seconds=70)
         assert node.states.get(PREFIX[1:] + b"shared").value == b"a long value"
@@ -93,7 +93,7 @@ async def test_a_damaged_shared_value_has_its_shard_rebuilt():
 async def test_a_damaged_count_is_corrected_without_a_rebuild():
     async with scrubbed(nodes=1) as (world, _):
         (node,) = world.founders
-        _, count = await share_a_value(world, node)
+        count, _ = await share_a_value(world, node)
         raw = node.disk.state_env.current.data[count]
         node.disk.state_env.flip(count, 0)
         await asyncio.sleep(70)

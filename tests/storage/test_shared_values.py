@@ -17,7 +17,7 @@ from kvstore.storage.directory import DataDirectory
 from kvstore.storage.inventory.audit import TransactionSource, audit_all
 from kvstore.storage.inventory.blocks import END, STATE_LAYOUT
 from kvstore.storage.inventory.reader import Reader
-from kvstore.storage.keys import DATA, VALUE, count_key, value_key
+from kvstore.storage.keys import COUNTS, DATA, VALUE, counts_key
 from kvstore.storage.planes import HISTORY, HISTORY_END, block_key
 from kvstore.storage.protocol import Record
 from kvstore.storage.state import jobs, shared_values
@@ -136,7 +136,7 @@ async def test_a_scan_counts_the_bytes_of_shared_values(backend):
 
 
 async def test_values_with_one_name_stay_apart(backend, monkeypatch):
-    monkeypatch.setattr(reduced, "name_of", lambda revision, value: bytes(12))
+    monkeypatch.setattr(reduced, "name_of", lambda key, revision, value: bytes(12))
     shard = Shard(backend.state())
     for number in range(3):
         shard.write({b"a": value_of(number), b"b": value_of(0)[:-1]})
@@ -156,12 +156,14 @@ async def test_a_value_that_looks_like_a_reduced_record_is_only_a_value(backend)
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_work_keeps_every_record_and_count(backend, seed, monkeypatch):
     monkeypatch.setattr(jobs, "CLEAR_VALUES_PER_COMMIT", 2)
+    monkeypatch.setattr(shared_values, "RECOUNTED_AT_ONCE", 3)
     rng, shard = random.Random(seed), Shard(backend.state())
     keys = [b"%d" % number + b"-" * rng.choice((0, 0, 700)) for number in range(12)]
     for _ in range(25):
         for _ in range(rng.randint(1, 3)):
             values = None, b"s", bytes(LARGE), bytes(4_096), rng.randbytes(LARGE), rng.randbytes(70_000)
             shard.write({key: rng.choice(values) for key in rng.sample(keys, rng.randint(1, 5))})
+        shard.revision += rng.choice((0, 0, 200))  # into another record of counts
         if rng.random() < 0.3:
             shard.compact(rng.randint(shard.floor, shard.revision))
         await shard.flush()
@@ -170,11 +172,15 @@ async def test_random_work_keeps_every_record_and_count(backend, seed, monkeypat
         elif rng.random() < 0.1:
             backend.crash(rng)
             shard.store = backend.state()
+        elif rng.random() < 0.2:
+            before = stored(shard.store)
+            await durable(shard.store.recount_values)
+            assert stored(shard.store) == before
         shard.check()
     await durable(partial(shard.store.destroy_shard, 2, START, STOP))
     await flush(shard.store, {})
     await blocks(shard.store)
-    assert not [key for key in stored(shard.store) if key.startswith((VALUE, DATA))]
+    assert not [key for key in stored(shard.store) if key.startswith((COUNTS, VALUE, DATA))]
 
 
 @pytest.mark.parametrize("transactions", range(5))
@@ -237,13 +243,13 @@ async def damaged(memory, key, how):
     return shard
 
 
-NAME = reduced.name_of(1, value_of(1))
+NAME = reduced.name_of(b"a", 1, value_of(1))
 HOW = pytest.mark.parametrize("how", ["lost", 0, -1])
 
 
-@HOW
+@pytest.mark.parametrize("how", ["lost", 0, -5])
 async def test_a_damaged_value_fails_the_records_that_name_it_and_goes_with_them(memory, how):
-    shard = await damaged(memory, value_key(NAME), how)
+    shard = await damaged(memory, VALUE + NAME, how)
     store = shard.store
     with pytest.raises(DamagedRecord) as raised:
         store.get(START + b"a")
@@ -252,7 +258,7 @@ async def test_a_damaged_value_fails_the_records_that_name_it_and_goes_with_them
         with pytest.raises(DamagedRecord):
             read()
     assert store.get(START + b"b").value == value_of(2)
-    assert set(faults(store)) == {value_key(NAME), DATA + START + b"a", DATA + block_key(2, 1)}
+    assert set(faults(store)) == {VALUE + NAME, DATA + START + b"a", DATA + block_key(2, 1)}
     shard.write({b"a": b"s"})  # its previous value is still in memory
     shard.compact(3)
     await shard.flush()
@@ -261,7 +267,7 @@ async def test_a_damaged_value_fails_the_records_that_name_it_and_goes_with_them
 
 
 @HOW
-@pytest.mark.parametrize("key", [count_key(NAME), DATA + START + b"a"], ids=["count", "record"])
+@pytest.mark.parametrize("key", [counts_key(NAME), DATA + START + b"a"], ids=["count", "record"])
 async def test_damage_never_frees_a_value_early_and_a_recount_frees_it_later(memory, key, how, monkeypatch):
     monkeypatch.setattr(shared_values, "RECOUNTED_AT_ONCE", 1)
     shard = await damaged(memory, key, how)
@@ -275,6 +281,22 @@ async def test_damage_never_frees_a_value_early_and_a_recount_frees_it_later(mem
     await durable(shard.store.recount_values)
     shard.check()
     assert copies(shard.store, value_of(1)) == 0 and not faults(shard.store)
+
+
+async def test_counts_that_missed_a_change_are_not_trusted_when_they_return(memory):
+    shard, env, key = Shard(memory.state()), memory.disk.state_env, counts_key(NAME)
+    shard.write({b"a": value_of(1)})
+    await shard.flush()
+    intact = stored(shard.store)[key]
+    set_stored(env, key, None)
+    shard.write({b"b": value_of(2)})
+    await shard.flush()
+    set_stored(env, key, intact)
+    shard.compact(2)
+    await shard.flush()
+    assert shard.store.get(START + b"b").value == value_of(2)
+    await durable(shard.store.recount_values)
+    shard.check()
 
 
 async def test_a_stale_record_does_not_release_its_value_twice(memory):
@@ -293,9 +315,9 @@ async def test_a_stale_record_does_not_release_its_value_twice(memory):
 
 def test_parsing_random_bytes_gives_a_record_or_none():
     rng, place = random.Random(0), locate(DATA + START + b"k")
-    whole = rng.randbytes(100)
-    good = reduced.reduce(place, whole, [reduced.Gap(10, 50, NAME), reduced.Gap(50, 90, NAME)])
-    assert reduced.parse(place, good) == (100, [whole[:10], b"", whole[90:]], [NAME, NAME])
+    record = reduced.Reduced(100, [rng.randbytes(10), b"", rng.randbytes(10)], [NAME, NAME])
+    good = reduced.encode(place, record)
+    assert reduced.parse(place, good) == record
     for _ in range(3_000):
         body = bytearray(good[: -rng.choice((4, 4, 4, rng.randint(5, len(good) - 8)))])
         body[rng.randrange(len(body))] = rng.randrange(256)

@@ -20,7 +20,7 @@ from kvstore.base.key_ranges import prefix_end
 from kvstore.storage import records, reduced
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX, END, Block, Commit, Layout, Pair, difference, is_sealed
 from kvstore.storage.inventory.reader import Reader
-from kvstore.storage.keys import VALUE, value_key
+from kvstore.storage.keys import COUNTS, VALUE
 from kvstore.storage.lmdb_pages import BadPage, OnBadPage, refuse
 
 FAULTS_MAX = 256  # a step ends once it has found this many
@@ -56,7 +56,7 @@ class Audited:
     def note_values(self, damaged_values: set[bytes]) -> None:
         """Add the keys of damaged shared values and counts, which the following steps need."""
         if len(damaged_values) < DAMAGED_VALUES_MAX:
-            damaged_values.update(key for key in self.faults if key.startswith(VALUE))
+            damaged_values.update(key for key in self.faults if key.startswith((COUNTS, VALUE)))
 
 
 def read_listed_to(source: Source, transaction: int, layout: Layout, *, shared: bool) -> bytes:
@@ -176,7 +176,7 @@ def _check_names(stored: list[Pair], damaged_values: Collection[bytes], faults: 
     for key, raw in stored:
         if (parsed := reduced.parse(key, raw)) is not None and (
             len(damaged_values) >= DAMAGED_VALUES_MAX
-            or any(value in damaged_values or value in faults for value in map(value_key, parsed.names))
+            or any(VALUE + name in damaged_values or VALUE + name in faults for name in parsed.names)
         ):
             faults.setdefault(key, "has a damaged value")
 

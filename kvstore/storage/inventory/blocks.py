@@ -29,7 +29,19 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.storage import records
 from kvstore.storage.errors import FileDamaged
-from kvstore.storage.keys import COMMIT, DATA, INVENTORY, LOG_KEY_BYTES, LONG, NODE, SESSION, VALUE, LogKind, log_key
+from kvstore.storage.keys import (
+    COMMIT,
+    COUNTS,
+    DATA,
+    INVENTORY,
+    LOG_KEY_BYTES,
+    LONG,
+    NODE,
+    SESSION,
+    VALUE,
+    LogKind,
+    log_key,
+)
 from kvstore.storage.planes import without_plane
 
 Pair = tuple[bytes, bytes]
@@ -73,7 +85,7 @@ class Layout:
         """Whether another replica can supply the record. Votes, identities and images exist only here."""
         if self is LOG_LAYOUT:
             return len(key) == LOG_KEY_BYTES and key[8] == LogKind.ENTRY
-        return key.startswith((VALUE, DATA, LONG, SESSION))
+        return key.startswith((COUNTS, VALUE, DATA, LONG, SESSION))
 
     def broken(self, text: object) -> FileDamaged:
         return FileDamaged(str(text), file=self.file)

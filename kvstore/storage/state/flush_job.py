@@ -150,10 +150,12 @@ class FlushJob:
                 raw = None if record is None else records.encode_data(stored, record)
                 size = 0 if raw is None else len(raw)
                 if key >= start:
-                    old_size = 0 if old is None else reduced.whole_size(place, old)
+                    old_size = len(old or b"")
+                    if old and old >= reduced.MARK and (was := reduced.parse(place, old)):
+                        old_size = was.size
                     grown[group] += records.data_bytes(key, size) - records.data_bytes(key, old_size)
                 if size >= self.shared_bytes_min and record is not None and raw is not None:
-                    raw = txn.reduced_record(place, record, raw)
+                    raw = txn.reduced_record(place, key, record, raw)
                 some.append((stored, raw))
                 if len(some) >= STEP_KEYS or size >= LARGE_VALUE_BYTES:
                     yield some

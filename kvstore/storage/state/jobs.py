@@ -19,7 +19,7 @@ from kvstore.base.limits import KIB
 from kvstore.storage import records
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.writer import Writer
-from kvstore.storage.keys import DATA, VALUE, image_key, incomplete_key, session_end, session_prefix
+from kvstore.storage.keys import DATA, image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
 from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import Done, ShardImage, nobody_waits
@@ -30,7 +30,7 @@ from kvstore.storage.state.shared_values import StateWriter, recount
 STEP_KEYS = 32  # keys between pacer checkpoints
 LARGE_VALUE_BYTES = 16 * KIB  # a value this large is followed by its own checkpoint
 CLEAR_KEYS_PER_COMMIT = 10_000
-CLEAR_VALUES_PER_COMMIT = 1_000  # shared ones, which lie scattered
+CLEAR_VALUES_PER_COMMIT = 4_096  # shared ones, which lie scattered
 
 
 class StateWork:
@@ -166,7 +166,7 @@ class RecountJob:
     """Corrects the counts of shared values, which damage may have left too high or unreadable."""
 
     def run(self, work: StateWork) -> None:
-        low: bytes | None = VALUE
+        low: bytes | None = b""
         while low is not None:
             with work.transaction(paced=True) as txn:
                 low = recount(txn, low, work.pacer.checkpoint)

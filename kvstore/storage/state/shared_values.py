@@ -4,32 +4,35 @@ The value is stored under a name when the history block of the put is. That bloc
 the change that replaces the record are stored *reduced* (storage/reduced.py): they only name the value.
 The value is deleted with the last of them. All this is local to the file: readers and snapshots get whole records.
 
-Invariant: a value's count is the number of times that stored records name it. It is stored only if it is not 1.
+Invariant: a value's count is the number of times that stored records name it. It is stored only if it is not 1,
+           in one record with those of the values that were written at about the same revision.
 Invariant: damage can leave a count too high, but never too low. `recount` corrects it.
 Invariant: an expanded record ends with the checksum of the original, so a wrong value is detected like any damage.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from itertools import groupby
 
 import lmdb
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
-from kvstore.base.limits import KIB
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
 from kvstore.operations import Change
 from kvstore.storage import records, reduced
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inventory.blocks import Layout, Pair
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer
-from kvstore.storage.keys import DATA, VALUE, count_key, value_key, value_name
+from kvstore.storage.keys import COUNTS, DATA, VALUE, counts_key
 from kvstore.storage.planes import without_plane
 from kvstore.storage.protocol import Record
-from kvstore.storage.reduced import MARK, Gap
+from kvstore.storage.reduced import MARK, Reduced
 from kvstore.storage.state.long_keys import iterate, locate
 
 SHARED_BYTES_MIN = 2 * KIB  # from this size on, LMDB gives a value its own pages anyway
@@ -42,22 +45,26 @@ Checkpoint = Callable[[], None]
 
 
 def expand(txn: Reader, stored: bytes, raw: bytes) -> bytes:
-    """The whole record, whose checksum the caller verifies. `stored` is the undivided key. Raises DamagedRecord."""
-    if not reduced.is_reduced(stored, raw):
+    """The whole record. `stored` is the undivided key. Raises DamagedRecord.
+
+    The caller verifies its checksum, which covers the values too. So they need no comparison with the inventory.
+    """
+    if not (raw.startswith(MARK) and stored.startswith(DATA)):
         return raw
-    if (parsed := reduced.parse(locate(stored), raw)) is None:
-        raise _damaged(stored, "does not match its checksum")
-    parts: list[bytes | memoryview] = [parsed.pieces[0]]
-    for name, piece in zip(parsed.names, parsed.pieces[1:], strict=True):
+    if (record := reduced.decode(raw)) is None:
+        raise _damaged(stored, "is malformed")
+    parts: list[bytes] = []
+    for piece, name in zip(record.pieces, record.names, strict=False):
         try:
-            value = txn.get(value_key(name))
-        except FileDamaged:
-            raise
-        except DamagedRecord:
-            value = None
+            value = txn.txn.get(VALUE + name)
+        except lmdb.BadValsizeError:
+            raise _damaged(stored, "is malformed") from None
+        except lmdb.Error as error:
+            raise txn.layout.broken(error) from error
         if value is None:
-            raise _damaged(stored, "has a damaged value")
-        parts += memoryview(value)[: -records.CRC_BYTES], piece
+            raise _damaged(stored, "has lost a value")
+        parts += piece, value[: -records.CRC_BYTES]
+    parts.append(record.pieces[-1])
     return b"".join(parts)
 
 
@@ -68,39 +75,39 @@ def _damaged(stored: bytes, how: str) -> DamagedRecord:
 class StateWriter(Writer):
     """Counts the names in each record that it stores, replaces or deletes. Call `store_counts` before the commit."""
 
-    __slots__ = ("_added", "_has_values", "count_changes")
+    __slots__ = ("_has_values", "count_changes")
 
     def __init__(self, txn: lmdb.Transaction[bytes], layout: Layout, listed_to: bytes) -> None:
         super().__init__(txn, layout, listed_to)
-        self._has_values = any(self.stored(VALUE, prefix_end(VALUE), values=False))
-        self._added: set[bytes] = set()  # names of the values that this transaction has stored
-        self.count_changes: Counter[bytes] = Counter()
+        self._has_values = any(self.stored(COUNTS, prefix_end(VALUE), values=False))
+        self.count_changes: defaultdict[bytes, int] = defaultdict(int)
 
     def put(self, key: bytes, raw: bytes) -> None:
         if self._has_values:
-            self._count(key, raw)
+            self._count([(key, raw)])
         super().put(key, raw)
 
     def put_sealed(self, pairs: Sequence[Pair]) -> None:
         if self._has_values:
-            for key, raw in pairs:
-                self._count(key, raw)
+            self._count(pairs)
         super().put_sealed(pairs)
 
     def delete(self, key: bytes) -> None:
         if self._has_values:
-            self._count(key, b"")
+            self._count([(key, b"")])
         super().delete(key)
 
-    def _count(self, place: bytes, new: bytes) -> None:
-        old = self.txn.get(place)
-        # A damaged or stale record releases nothing, since its names may have been released before.
-        if old and old.startswith(MARK) and (parsed := reduced.parse(place, old)) and self._is_intact(place):
-            for name in parsed.names:
-                self.count_changes[name] -= 1
-        if new.startswith(MARK) and (parsed := reduced.parse(place, new)):
-            for name in parsed.names:
-                self.count_changes[name] += 1
+    def _count(self, pairs: Sequence[Pair]) -> None:
+        changes, unverified = self.count_changes, self.txn.get
+        for place, new in pairs:
+            old = unverified(place)
+            # A damaged or stale record releases nothing, since its names may have been released before.
+            if old and old.startswith(MARK) and (record := reduced.parse(place, old)) and self._is_intact(place):
+                for name in record.names:
+                    changes[name] -= 1
+            if new.startswith(MARK) and (record := reduced.decode(new)):
+                for name in record.names:
+                    changes[name] += 1
 
     def _is_intact(self, key: bytes) -> bool:
         """Whether the inventory agrees with the key's record, or with its absence."""
@@ -116,114 +123,127 @@ class StateWriter(Writer):
 
     def reduced_block(self, stored: bytes, whole: bytes, bytes_min: int, checkpoint: Checkpoint) -> bytes:
         """Store a history block's new values of `bytes_min` or more."""
-        gaps: list[Gap] = []
-        at = 0
-        for value, revision, is_new in _large_values(whole, bytes_min):
-            # MessagePack puts the length first. A wrong match only leaves the value in its block.
-            at = whole.find(bytes((len(value) & 0xFF,)) + value[:_SOUGHT_BYTES], at) + 1
-            if not at:
-                break
-            name = reduced.name_of(revision, value)
-            if whole.startswith(value, at) and (self._holds(name, value) or (is_new and self._add(name, value))):
-                gaps.append(Gap(at, at + len(value), name))
-                at += len(value)
+        pieces: list[bytes] = []
+        names: list[bytes] = []
+        at = taken = 0
+        for change in _changes_of(records.data_value(whole), bytes_min):
+            for found in change.record, change.previous:  # the order of their encoding
+                if found is None or len(value := found.value) < bytes_min:
+                    continue
+                # MessagePack puts the length first. A wrong match only leaves values in their block.
+                at = whole.find(bytes((len(value) & 0xFF,)) + value[:_SOUGHT_BYTES], at) + 1 or len(whole)
+                name = reduced.name_of(change.key, found.mod_revision, value)
+                if whole.startswith(value, at) and self._shares(name, value, may_add=found is change.record):
+                    pieces.append(whole[taken:at])
+                    names.append(name)
+                    at = taken = at + len(value)
             checkpoint()
-        return reduced.reduce(stored, whole, gaps) if gaps else whole
+        return reduced.encode(stored, Reduced(len(whole), [*pieces, whole[taken:]], names)) if names else whole
 
-    def reduced_record(self, place: bytes, record: Record, whole: bytes) -> bytes:
-        """The record is reduced only if history has stored its value."""
+    def reduced_record(self, place: bytes, key: bytes, record: Record, whole: bytes) -> bytes:
+        """The record of this full key is reduced only if history has stored its value."""
         value, end = record.value, len(whole) - records.CRC_BYTES
-        if self._has_values and self._holds(name := reduced.name_of(record.mod_revision, value), value):
-            return reduced.reduce(place, whole, [Gap(end - len(value), end, name)])
+        if self._has_values:
+            name = reduced.name_of(key[KEYSPACE_PREFIX_BYTES:], record.mod_revision, value)
+            if self._shares(name, value, may_add=False):
+                return reduced.encode(place, Reduced(len(whole), [whole[: end - len(value)], whole[end:]], [name]))
         return whole
 
-    def _holds(self, name: bytes, value: bytes) -> bool:
-        raw = self.txn.get(value_key(name))
-        return raw is not None and len(raw) == len(value) + records.CRC_BYTES and raw.startswith(value)
-
-    def _add(self, name: bytes, value: bytes) -> bool:
-        """Store the value unless the name is taken, if only by a lost value that other records still name."""
-        key = value_key(name)
-        if self.txn.get(key) is not None or not self._is_intact(key):
+    def _shares(self, name: bytes, value: bytes, *, may_add: bool) -> bool:
+        """Whether this value is stored under the name. A lost value keeps its name, which records may still hold."""
+        key = VALUE + name
+        if (raw := self.txn.get(key)) is not None:
+            return len(raw) == len(value) + records.CRC_BYTES and raw.startswith(value)
+        if not (may_add and self._is_intact(key)):
             return False
-        super().put(key, records.seal(key, value))
-        self._added.add(name)
+        super().put_sealed([(key, records.seal(key, value))])
+        self.count_changes[name] -= 1  # no stored count means 1, but nothing names it yet
         self._has_values = True
         return True
 
     # -- counts
 
     def store_counts(self, checkpoint: Checkpoint) -> None:
-        for name, change in sorted(self.count_changes.items()):
-            if change and (count := 0 if name in self._added else self.count_of(name)) is not None:
-                self.set_count(name, count + change)
-                checkpoint()
+        changes = self.count_changes
+        for key, names in groupby(sorted(filter(changes.get, changes)), counts_key):
+            if (stored := self.counts_in(key)) is None:
+                self.mark_damaged(key)  # it now lacks changes, even if the disk can read it again later
+            else:
+                self.set_counts(key, stored, {name: stored.get(name, 1) + changes[name] for name in names}, checkpoint)
 
-    def count_of(self, name: bytes) -> int | None:
-        """None if it is damaged."""
-        key = count_key(name)
+    def counts_in(self, key: bytes) -> dict[bytes, int] | None:
+        """None if the record is damaged."""
         try:
             raw = self.get(key)
-            return 1 if raw is None else records.decode_struct(key, raw, int)
+            return {} if raw is None else records.decode_struct(key, raw, dict[bytes, int])
         except FileDamaged:
             raise
         except DamagedRecord:
             return None
 
-    def set_count(self, name: bytes, count: int) -> None:
-        key = count_key(name)
-        if count > 1:
-            super().put(key, records.encode_struct(key, count))
-        else:
+    def set_counts(
+        self, key: bytes, stored: dict[bytes, int] | None, counts: dict[bytes, int], checkpoint: Checkpoint
+    ) -> None:
+        """Change some counts in the record that holds `stored`, and delete the values that have none left."""
+        for name, count in counts.items():
+            if count < 1:
+                super().delete(VALUE + name)
+                checkpoint()
+        kept = {name: count for name, count in ((stored or {}) | counts).items() if count > 1}
+        if kept and kept != stored:
+            super().put(key, records.encode_struct(key, kept))
+        elif kept != stored:
             super().delete(key)
-        if count < 1:
-            super().delete(value_key(name))
+        checkpoint()
 
 
-def _large_values(whole: bytes, bytes_min: int) -> Iterator[tuple[bytes, int, bool]]:
-    """(value, its revision, whether the change wrote it), in the order of the encoding."""
-    block = records.data_value(whole)
-    if len(block) < bytes_min or _are_mostly_small(block, bytes_min):
-        return
+def _changes_of(block: memoryview, bytes_min: int) -> list[Change]:
+    """Skips a block of mostly small values, to judge by the length in its header (MessagePack's `array 16`)."""
+    if len(block) < bytes_min or (block[0] == 0xDC and len(block) < int.from_bytes(block[1:3]) * bytes_min // 4):
+        return []
     try:
-        changes = _decode_block(block)
+        return _decode_block(block)
     except (msgspec.DecodeError, UnicodeDecodeError):  # the store keeps any bytes; readers of history report them
-        return
-    for change in changes:
-        for found, is_new in (change.record, True), (change.previous, False):
-            if found is not None and len(found.value) >= bytes_min:
-                yield found.value, found.mod_revision, is_new
-
-
-def _are_mostly_small(block: memoryview, bytes_min: int) -> bool:
-    """Spares decoding a block of many small changes, by the length in its header (MessagePack's `array 16`)."""
-    return block[0] == 0xDC and len(block) < int.from_bytes(block[1:3]) * bytes_min // 4
+        return []
 
 
 def recount(txn: StateWriter, low: bytes, checkpoint: Checkpoint) -> bytes | None:
-    """Correct the counts of the values from the key `low` on, and delete those that no record names. Return the key at
-    which to continue, if there is one.
+    """Correct the counts of the values from the name `low` on, and delete those that no record names. Return the name
+    at which to continue, if there is one.
 
     It changes nothing while any record is damaged, since that record may name any value.
     """
-    counts = dict.fromkeys(map(value_name, txn.some_keys(low, prefix_end(VALUE), RECOUNTED_AT_ONCE)), 0)
-    if not counts:
+    keys = txn.some_keys(VALUE + low, prefix_end(VALUE), RECOUNTED_AT_ONCE)
+    high = None
+    if len(keys) == RECOUNTED_AT_ONCE:  # values that are counted together must stay together
+        high = prefix_end(counts_key(keys[-1].removeprefix(VALUE))).removeprefix(COUNTS)
+        keys += txn.some_keys(keys[-1] + b"\0", VALUE + high, sys.maxsize)
+    counts = {key.removeprefix(VALUE): 0 for key in keys}
+    bounds = COUNTS + low, prefix_end(COUNTS) if high is None else COUNTS + high
+    wanted: dict[bytes, dict[bytes, int]] = {key: {} for key in txn.some_keys(*bounds, sys.maxsize)}
+    if not (counts or wanted) or not _count_names(txn, counts, checkpoint):
         return None
+    for name, count in counts.items():
+        wanted.setdefault(counts_key(name), {})[name] = count
+    for key, own in wanted.items():
+        stored = txn.counts_in(key)
+        txn.set_counts(key, stored, dict.fromkeys(stored or (), 1) | own, checkpoint)
+    return high
+
+
+def _count_names(txn: Reader, counts: dict[bytes, int], checkpoint: Checkpoint) -> bool:
+    """Add to each count how often the records have its name. Return whether they were all intact."""
     try:
         for stored, raw in iterate(txn, DATA, prefix_end(DATA)):
-            parsed = reduced.parse(locate(stored), raw)
-            if parsed is None:
+            record = reduced.parse(locate(stored), raw)
+            if record is None:
                 records.check(stored, raw)
-            for name in parsed.names if parsed else ():
+            for name in record.names if record else ():
                 if name in counts:
                     counts[name] += 1
             checkpoint()
     except FileDamaged:
         raise
     except DamagedRecord:
-        return None
-    for name, count in counts.items():
-        if count != txn.count_of(name):
-            txn.set_count(name, count)
-        checkpoint()
-    return count_key(max(counts)) + b"\0"
+        return False
+    return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from operator import itemgetter
 
@@ -20,22 +21,33 @@ def read_window(
     """Stored pairs of [low, high), up to `count` and about `bytes_max`, at least one; and whether that is all."""
     found: list[Pair] = []
     size = 0
-    # Take whole steps until a reduced record or a link to long keys appears. Links are the only empty records.
+    # Take whole steps until a link to long keys appears. Links are the only empty records.
     if len(low) <= HEAD_BYTES and len(high) <= HEAD_BYTES:
         for some in txn.steps(low, high, reverse=reverse, limit=count):
             sizes = list(map(len, map(_RECORD, some)))
-            if 0 in sizes or max(map(_RECORD, some)) >= MARK:
+            if 0 in sizes:
                 break
-            found += some
-            size += sum(sizes) + sum(map(len, map(_KEY, some)))
+            if max(map(_RECORD, some)) < MARK:
+                found += some
+                size += sum(sizes) + sum(map(len, map(_KEY, some)))
+            else:
+                size += _add_expanded(txn, some, found, bytes_max - size)
             if size > bytes_max:
                 return found, False
         else:
             return found, len(found) < count
-    for stored, raw in islice(iterate(txn, low, high, reverse=reverse), len(found), count):
-        raw = expand(txn, stored, raw)
-        found.append((stored, raw))
-        size += len(stored) + len(raw)
+    rest = islice(iterate(txn, low, high, reverse=reverse), len(found), count)
+    size += _add_expanded(txn, rest, found, bytes_max - size)
+    return found, size <= bytes_max and len(found) < count
+
+
+def _add_expanded(txn: Reader, pairs: Iterable[Pair], found: list[Pair], bytes_max: int) -> int:
+    """Stop after the pair that exceeds `bytes_max`, and return the size of those that were added."""
+    size = 0
+    for stored, raw in pairs:
+        whole = expand(txn, stored, raw)
+        found.append((stored, whole))
+        size += len(stored) + len(whole)
         if size > bytes_max:
-            return found, False
-    return found, len(found) < count
+            break
+    return size
