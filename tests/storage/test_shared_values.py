@@ -28,7 +28,7 @@ from tests.storage.test_inventory import set_stored
 from tests.storage.test_planes import blocks, flush, install, take_snapshot
 
 START, STOP = keyspace_range(2)
-LARGE = 3_000
+LARGE = 4_000
 
 
 class Shard:

@@ -35,7 +35,7 @@ from kvstore.storage.protocol import Record
 from kvstore.storage.reduced import MARK, Reduced
 from kvstore.storage.state.long_keys import iterate, locate
 
-SHARED_BYTES_MIN = 2 * KIB  # from this size on, LMDB gives a value its own pages anyway
+SHARED_BYTES_MIN = 3 * KIB  # it then takes a whole page, which is little less than two copies of a smaller one
 RECOUNTED_AT_ONCE = 500_000  # names in memory; each such part of them costs one reading of the file
 _SOUGHT_BYTES = 32  # of a value, to find it in its block
 
