@@ -17,6 +17,7 @@ from kvstore.storage.directory import DataDirectory
 from kvstore.storage.inventory.audit import TransactionSource, audit_all
 from kvstore.storage.inventory.blocks import END, STATE_LAYOUT
 from kvstore.storage.inventory.reader import Reader
+from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import COUNTS, DATA, VALUE, counts_key
 from kvstore.storage.planes import HISTORY, HISTORY_END, block_key
 from kvstore.storage.protocol import Record
@@ -264,6 +265,29 @@ async def test_a_damaged_value_fails_the_records_that_name_it_and_goes_with_them
     await shard.flush()
     shard.check()
     assert not faults(store)
+
+
+@pytest.mark.parametrize("floor", [0, 2], ids=["with its put", "only as a previous value"])
+@pytest.mark.parametrize("how", ["lost", "unlisted", 0, -1])
+async def test_one_rebuild_ends_the_damage_of_a_value(memory, how, floor):
+    shard, env = Shard(memory.state()), memory.disk.state_env
+    shard.write({b"a": value_of(1), b"b": value_of(2)})
+    await shard.flush()
+    shard.write({b"a": value_of(3)})
+    shard.compact(floor)
+    await shard.flush()
+    snapshot = take_snapshot(shard.store, 2)
+    if how == "unlisted":
+        with Writer.transaction(env, STATE_LAYOUT) as writer:
+            writer.mark_damaged(VALUE + NAME)
+    elif how == "lost":
+        set_stored(env, VALUE + NAME, None)
+    else:
+        env.flip(VALUE + NAME, how)
+    assert DATA + block_key(2, 3) in faults(shard.store)
+    await install(shard.store, *snapshot)
+    shard.check()
+    assert not faults(shard.store)
 
 
 @HOW

@@ -115,7 +115,8 @@ class InstallChunk:
         with work.transaction(paced=True) as txn:
             for number, (key, raw) in enumerate(self.pairs):
                 if key.startswith(DATA + HISTORY):
-                    txn.put(key, txn.reduced_block(key, raw, self.shared_bytes_min, work.pacer.checkpoint))
+                    block = txn.reduced_block(key, raw, self.shared_bytes_min, work.pacer.checkpoint, verifies=True)
+                    txn.put(key, block)
                 else:
                     long_keys.put(txn, key, raw)
                 if number % STEP_KEYS == 0 or len(raw) >= LARGE_VALUE_BYTES:

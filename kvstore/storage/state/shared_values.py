@@ -119,10 +119,19 @@ class StateWriter(Writer):
             return False
         return True
 
+    def _is_sound(self, key: bytes) -> bool:
+        return self._is_intact(key) and records.is_sound(key, self.txn.get(key) or b"")
+
     # -- reducing; the caller must store the result in this transaction
 
-    def reduced_block(self, stored: bytes, whole: bytes, bytes_min: int, checkpoint: Checkpoint) -> bytes:
-        """Store a history block's new values of `bytes_min` or more."""
+    def reduced_block(
+        self, stored: bytes, whole: bytes, bytes_min: int, checkpoint: Checkpoint, *, verifies: bool = False
+    ) -> bytes:
+        """Store a history block's new values of `bytes_min` or more.
+
+        A value can have the right bytes and still count as damaged. A rebuild `verifies`, so that it never names such
+        a value, and needs no further one. A flush saves that time.
+        """
         pieces: list[bytes] = []
         names: list[bytes] = []
         at = taken = 0
@@ -133,7 +142,11 @@ class StateWriter(Writer):
                 # MessagePack puts the length first. A wrong match only leaves values in their block.
                 at = whole.find(bytes((len(value) & 0xFF,)) + value[:_SOUGHT_BYTES], at) + 1 or len(whole)
                 name = reduced.name_of(change.key, found.mod_revision, value)
-                if whole.startswith(value, at) and self._shares(name, value, may_add=found is change.record):
+                if (
+                    whole.startswith(value, at)
+                    and self._shares(name, value, may_add=found is change.record)
+                    and (not verifies or self._is_sound(VALUE + name))
+                ):
                     pieces.append(whole[taken:at])
                     names.append(name)
                     at = taken = at + len(value)
