@@ -38,6 +38,10 @@ def block_key(origin: int, last_revision: int) -> bytes:
     return _BLOCK.pack(HISTORY, origin, last_revision)
 
 
+def block_origin(key: bytes) -> int:
+    return int(_BLOCK.unpack_from(key)[1])
+
+
 def part_key(origin: int, revision: int, number: int) -> bytes:
     return block_key(origin, revision) + number.to_bytes(4)
 

@@ -115,6 +115,19 @@ async def test_a_version_is_stored_once_for_as_long_as_it_is_needed(backend, key
         assert (copies(shard.store, first), copies(shard.store, second)) == counts
 
 
+async def test_a_version_that_is_replaced_before_its_flush_is_shared_only_if_it_is_larger():
+    backend = MemoryBackend(asyncio.get_running_loop())
+    shard = Shard(backend.state())
+    shard.store.shared_bytes_min = LARGE
+    versions = value_of(1), value_of(2) + value_of(3) + value_of(4), value_of(5)
+    for value in versions:
+        shard.write({b"k": value})
+    await shard.flush()
+    shard.check()
+    assert [copies(shard.store, value) for value in versions] == [2, 1, 1]
+    backend.close()
+
+
 async def test_sizes_and_blind_puts_see_the_whole_record(backend):
     shard = Shard(store := backend.state())
     shard.write({b"k": value_of(1)})

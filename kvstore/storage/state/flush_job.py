@@ -30,13 +30,22 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
-from kvstore.base.limits import KIB
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB
+from kvstore.operations import Change
 from kvstore.storage import records, reduced
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import DATA, RUN, run_key, session_prefix
-from kvstore.storage.planes import HISTORY, HISTORY_END, BlockRange, block_ranges, in_ranges, without_plane
+from kvstore.storage.planes import (
+    HISTORY,
+    HISTORY_END,
+    BlockRange,
+    block_origin,
+    block_ranges,
+    in_ranges,
+    without_plane,
+)
 from kvstore.storage.protocol import BlindPut, Record, ShardChange, ShardImage
 from kvstore.storage.state import long_keys
 from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, drop_shard, put_image
@@ -116,8 +125,16 @@ class FlushJob:
                 if type(block) is Record and in_ranges(key, needed):
                     stored = DATA + key
                     whole = records.encode_data(stored, block)
-                    txn.put(stored, txn.reduced_block(stored, whole, self.shared_bytes_min, checkpoint))
+                    shard = self.changes.get(block_origin(key))
+                    is_brief = partial(self._is_replaced, shard.start[:KEYSPACE_PREFIX_BYTES] if shard else b"")
+                    raw = txn.reduced_block(stored, whole, self.shared_bytes_min, checkpoint, is_brief=is_brief)
+                    txn.put(stored, raw)
                 checkpoint()
+
+    def _is_replaced(self, prefix: bytes, change: Change) -> bool:
+        """Also true for the changes of a shard that has been merged away since."""
+        record = self.table.data.get(prefix + change.key)
+        return record is None or record.mod_revision != change.revision
 
     def _changed(self, txn: StateWriter) -> Iterator[list[Stored]]:
         """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""

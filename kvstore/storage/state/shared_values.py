@@ -36,6 +36,9 @@ from kvstore.storage.reduced import MARK, Reduced
 from kvstore.storage.state.long_keys import iterate, locate
 
 SHARED_BYTES_MIN = 3 * KIB  # it then takes a whole page, which is little less than two copies of a smaller one
+BRIEF_FACTOR = 3
+"""A version that is replaced before its flush never reaches its record, so sharing saves less. It must be this many
+times larger to be worth the CPU time."""
 RECOUNTED_AT_ONCE = 500_000  # names in memory; each such part of them costs one reading of the file
 _SOUGHT_BYTES = 32  # of a value, to find it in its block
 
@@ -125,31 +128,43 @@ class StateWriter(Writer):
     # -- reducing; the caller must store the result in this transaction
 
     def reduced_block(
-        self, stored: bytes, whole: bytes, bytes_min: int, checkpoint: Checkpoint, *, verifies: bool = False
+        self,
+        stored: bytes,
+        whole: bytes,
+        bytes_min: int,
+        checkpoint: Checkpoint,
+        *,
+        is_brief: Callable[[Change], bool] = lambda change: False,
+        verifies: bool = False,
     ) -> bytes:
-        """Store a history block's new values of `bytes_min` or more.
+        """Store a history block's new values of `bytes_min` or more; see also BRIEF_FACTOR.
 
         A value can have the right bytes and still count as damaged. A rebuild `verifies`, so that it never names such
         a value, and needs no further one. A flush saves that time.
         """
+        changes, brief_max = _changes_of(records.data_value(whole), bytes_min), BRIEF_FACTOR * bytes_min
+        stay = [one.record is not None and len(one.record.value) < brief_max and is_brief(one) for one in changes]
+        if all(stay):
+            return whole
         pieces: list[bytes] = []
         names: list[bytes] = []
         at = taken = 0
-        for change in _changes_of(records.data_value(whole), bytes_min):
+        for change, stays in zip(changes, stay, strict=True):
             for found in change.record, change.previous:  # the order of their encoding
                 if found is None or len(value := found.value) < bytes_min:
                     continue
                 # MessagePack puts the length first. A wrong match only leaves values in their block.
                 at = whole.find(bytes((len(value) & 0xFF,)) + value[:_SOUGHT_BYTES], at) + 1 or len(whole)
+                if not whole.startswith(value, at):
+                    continue
+                start, at, is_new = at, at + len(value), found is change.record
+                if is_new and stays:
+                    continue
                 name = reduced.name_of(change.key, found.mod_revision, value)
-                if (
-                    whole.startswith(value, at)
-                    and self._shares(name, value, may_add=found is change.record)
-                    and (not verifies or self._is_sound(VALUE + name))
-                ):
-                    pieces.append(whole[taken:at])
+                if self._shares(name, value, may_add=is_new) and (not verifies or self._is_sound(VALUE + name)):
+                    pieces.append(whole[taken:start])
                     names.append(name)
-                    at = taken = at + len(value)
+                    taken = at
             checkpoint()
         return reduced.encode(stored, Reduced(len(whole), [*pieces, whole[taken:]], names)) if names else whole
 
