@@ -247,3 +247,11 @@ def test_skipped_checks_are_named_once_for_each_cause():
     assert [(one.what, one.why) for one in found] == [("not checked on n2, n3: clock, disk", "too old")]
     assert summary(found) == "incomplete: some checks were skipped"
     assert found[0].level == WARNING
+
+
+def test_a_dead_node_without_replicas_threatens_no_shard():
+    cluster = SampleCluster(nodes=12, shards=1)
+    used = {name for route in cluster.routes for name, _, _ in route.replicas}
+    cluster.kill(next(name for name in reversed(cluster.names) if name not in used))
+    (finding,) = [one for one in diagnose(evidence(cluster)) if one.check == "node_down"]
+    assert finding.why == "no known shard has a replica on it any more"

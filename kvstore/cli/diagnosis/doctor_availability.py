@@ -131,11 +131,12 @@ def nodes_down(evidence: Evidence) -> Iterator[Finding]:
         how = "is not responding" if node.text == "no answer" else f"is {node.text}"
         seconds = evidence.settings.get("dead_after_seconds")
         replaced = f"; after {duration_text(seconds)} its replicas are rebuilt elsewhere" if seconds else ""
+        why = f"it holds {counted(held, 'replica')}; another node failure may make shards unavailable" + replaced
         yield Finding(
             check="node_down",
             level=WARNING if node.is_up else BAD,
             what=f"node {node.name} ({node.place}) {how}{since}",
-            why=f"it holds {counted(held, 'replica')}; another node failure may make shards unavailable" + replaced,
+            why=why if held or not evidence.groups else "no known shard has a replica on it any more",
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
                 f"if it never comes back: kvctl node remove {node.name}",
