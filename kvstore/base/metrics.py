@@ -188,7 +188,11 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Committed but unapplied entries: max and sum over local replicas.",
     ),
     "kvstore_storage_reclaimable_bytes": ("", "Disk space that kvctl defrag can release."),
-    "kvstore_storage_bytes": ("kind", "Sizes on disk: log_file, log_used, state_file, state_used, ..."),
+    "kvstore_storage_bytes": (
+        "kind",
+        "Sizes of the log and the state, as in state_file. A kind ends in file, used (with free pages), reclaimable "
+        "(those pages) or free (address space).",
+    ),
     "kvstore_disk_bytes": ("kind", "The data directory's file system: free, size."),
     "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
     "kvstore_unhealthy": ("reason", "1 for each reason in the node's health record."),
