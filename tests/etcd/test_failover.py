@@ -93,6 +93,14 @@ def test_increments_and_a_watch_are_exact_across_a_leader_kill():
     assert 0 in known.values(), "the writers never conflicted"
 
 
+def put_everywhere(cluster):
+    """Return the revision of a put, once every replica has applied it."""
+    with GrpcClient(cluster.etcd_address("n1")) as client:
+        revision = client.call("Put", key=KEY, value=b"0").header.revision
+    cluster.wait_agreed()
+    return revision
+
+
 def holders(cluster, keyspace):
     """The names of the nodes with a replica of the keyspace with that number, the leader first."""
     replicas = {
@@ -107,9 +115,7 @@ def holders(cluster, keyspace):
 @pytest.mark.slow
 def test_a_node_without_a_replica_asks_the_one_that_is_left():
     with EtcdCluster(4) as cluster:
-        with GrpcClient(cluster.etcd_address("n1")) as client:
-            revision = client.call("Put", key=KEY, value=b"0").header.revision
-        cluster.wait_agreed()
+        revision = put_everywhere(cluster)
         leader, follower, left = holders(cluster, 2)
         (outsider,) = set(cluster.nodes) - {leader, follower, left}
         cluster.kill(follower)
@@ -122,9 +128,7 @@ def test_a_node_without_a_replica_asks_the_one_that_is_left():
 @pytest.mark.slow
 def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_peer():
     with EtcdCluster(4) as cluster:
-        with GrpcClient(cluster.etcd_address("n1")) as client:
-            revision = client.call("Put", key=KEY, value=b"0").header.revision
-        cluster.wait_agreed()
+        revision = put_everywhere(cluster)
         meta = holders(cluster, 0)
         (outsider,) = set(cluster.nodes) - set(meta)
         for name in meta[:2]:
