@@ -35,7 +35,7 @@ from kvstore.storage.protocol import Record
 from kvstore.storage.reduced import MARK, Reduced
 from kvstore.storage.state.long_keys import iterate, locate
 
-SHARED_BYTES_MIN = 3 * KIB  # it then takes a whole page, which is little less than two copies of a smaller one
+SHARED_BYTES_MIN = 3 * KIB  # a value takes a whole page by itself, so sharing a smaller one would save little
 BRIEF_FACTOR = 3
 """A version that is replaced before its flush never reaches its record, so sharing saves less. It must be this many
 times larger to be worth the CPU time."""
