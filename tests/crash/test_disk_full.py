@@ -169,7 +169,7 @@ async def test_a_full_node_deletes_its_way_out_and_returns_the_space(tmp_path: P
             state = cluster["n1"].data / "state" / "data.mdb"
 
             async def flushed() -> bool:
-                return state.stat().st_size > 200 * MIB
+                return state.stat().st_size > 150 * MIB  # each value is stored once
 
             async def recovered() -> bool:
                 status = await cluster.get("n1", "/v1/status")
