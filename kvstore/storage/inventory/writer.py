@@ -14,7 +14,9 @@ from typing import Self
 
 import lmdb
 
+from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
+from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inventory.blocks import END, Block, Commit, Layout, Pair, checksum
 from kvstore.storage.inventory.reader import Reader, last_commit
 from kvstore.storage.lmdb_env import ends_in_file, grow_map
@@ -67,6 +69,16 @@ class Writer(Reader):
 
     def has(self, key: bytes) -> bool:
         return self.get(key) is not None
+
+    def agrees(self, key: bytes) -> bool:
+        """Whether the inventory agrees with the key's record, or with its absence. Raises FileDamaged."""
+        try:
+            self.get(key)
+        except FileDamaged:
+            raise
+        except DamagedRecord:
+            return False
+        return True
 
     def put(self, key: bytes, raw: bytes) -> None:
         self.txn.put(key, raw)

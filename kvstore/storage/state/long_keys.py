@@ -22,7 +22,6 @@ from itertools import chain, repeat
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
-from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inventory.blocks import BOUND_BYTES_MAX
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer
@@ -54,19 +53,11 @@ def locate(key: bytes) -> bytes:
 
 def put(txn: Writer, key: bytes, raw: bytes) -> None:
     while len(key) > HEAD_BYTES:
-        if not _is_intact(txn, link := _link(key)):  # rewriting it would dirty a page
+        link = _link(key)
+        if not (txn.agrees(link) and txn.txn.get(link) is not None):  # rewriting it would dirty a page
             txn.put(link, b"")
         key = _node(key) + key[HEAD_BYTES:]
     txn.put(key, raw)
-
-
-def _is_intact(txn: Writer, link: bytes) -> bool:
-    try:
-        return txn.get(link) is not None
-    except FileDamaged:
-        raise
-    except DamagedRecord:
-        return False
 
 
 def delete(txn: Writer, key: bytes) -> None:

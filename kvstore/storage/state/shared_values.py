@@ -105,25 +105,15 @@ class StateWriter(Writer):
         for place, new in pairs:
             old = unverified(place)
             # A damaged or stale record releases nothing, since its names may have been released before.
-            if old and old.startswith(MARK) and (record := reduced.parse(place, old)) and self._is_intact(place):
+            if old and old.startswith(MARK) and (record := reduced.parse(place, old)) and self.agrees(place):
                 for name in record.names:
                     changes[name] -= 1
             if new.startswith(MARK) and (record := reduced.decode(new)):
                 for name in record.names:
                     changes[name] += 1
 
-    def _is_intact(self, key: bytes) -> bool:
-        """Whether the inventory agrees with the key's record, or with its absence."""
-        try:
-            self.get(key)
-        except FileDamaged:
-            raise
-        except DamagedRecord:
-            return False
-        return True
-
     def _is_sound(self, key: bytes) -> bool:
-        return self._is_intact(key) and records.is_sound(key, self.txn.get(key) or b"")
+        return self.agrees(key) and records.is_sound(key, self.txn.get(key) or b"")
 
     # -- reducing; the caller must store the result in this transaction
 
@@ -182,7 +172,7 @@ class StateWriter(Writer):
         key = VALUE + name
         if (raw := self.txn.get(key)) is not None:
             return len(raw) == len(value) + records.CRC_BYTES and raw.startswith(value)
-        if not (may_add and self._is_intact(key)):
+        if not (may_add and self.agrees(key)):
             return False
         super().put_sealed([(key, records.seal(key, value))])
         self.count_changes[name] -= 1  # no stored count means 1, but nothing names it yet
