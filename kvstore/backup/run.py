@@ -27,6 +27,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import keyspace_range
 
 STUCK_SECONDS = 60.0  # give up after this long without a new piece
+SILENT_SECONDS = 5.0  # without a new piece, before the user is told why
 TRIES = 4  # per piece, before the keyspaces are listed again: it may be of one that was deleted
 PAUSE_SECONDS = 0.3
 RESTARTS = 2  # per keyspace and run
@@ -51,6 +52,7 @@ class BackupRun:
         bytes_per_second: float,
         compress: bool,
         on_restart: Callable[[str], None] = lambda _keyspace: None,
+        on_wait: Callable[[str], None] = lambda _reason: None,
     ) -> None:
         self._cluster = cluster
         self._destination = destination
@@ -67,6 +69,8 @@ class BackupRun:
         self._progressed = time.monotonic()
         self._restarts: Counter[int] = Counter()
         self._on_restart = on_restart
+        self._on_wait = on_wait
+        self._waiting = False  # on_wait was called, and no piece has arrived since
         self._listed: dict[int, str] = {}  # the names of all keyspaces that this run has seen
         self.deleted: list[str] = []  # those of them that the finished run left out
         self.pieces: defaultdict[int, list[PieceInfo]] = defaultdict(list)  # by keyspace number
@@ -78,7 +82,7 @@ class BackupRun:
 
     def _keep(self, piece: PieceInfo) -> None:
         self.pieces[piece.header.keyspace].append(piece)
-        self._progressed = time.monotonic()
+        self._progressed, self._waiting = time.monotonic(), False
 
     async def run(self) -> dict[str, str]:
         """Fetch until the cluster's latest list of keyspaces is covered. Raises Stuck, KVError or StoreError.
@@ -103,7 +107,7 @@ class BackupRun:
         try:
             keyspaces = await self._cluster.keyspaces()
         except KVError as error:
-            await self._on_failure(error)
+            await self._on_failure(error, "the list of keyspaces")
             return None
         self._listed |= {keyspace.number: keyspace.name for keyspace in keyspaces}
         for keyspace in keyspaces:
@@ -117,7 +121,7 @@ class BackupRun:
                 if isinstance(error, Compacted):
                     self._snapshots.problems[keyspace.number] = f"COMPACTED: {error}"
                     await self._restart(keyspace)
-                await self._on_failure(error)
+                await self._on_failure(error, f"keyspace {keyspace.name}")
         return None if incomplete else keyspaces
 
     async def _restart(self, keyspace: KeyspaceId) -> None:
@@ -129,11 +133,15 @@ class BackupRun:
             for piece in self.pieces.pop(number, []):
                 self._destination.discard(piece.file)
 
-    async def _on_failure(self, error: Exception) -> None:
+    async def _on_failure(self, error: Exception, subject: str) -> None:
         if isinstance(error, Forbidden | Unauthenticated | OnlyCopyDamaged):
             raise error
-        if time.monotonic() - self._progressed > STUCK_SECONDS:
-            raise Stuck(f"no shard could be read for {STUCK_SECONDS:g} s: {error}")
+        idle = time.monotonic() - self._progressed
+        if idle > STUCK_SECONDS:
+            raise Stuck(f"no shard could be read for {STUCK_SECONDS:g} s: {subject}: {error}")
+        if idle > SILENT_SECONDS and not self._waiting:
+            self._waiting = True
+            self._on_wait(f"{subject}: retrying for up to {STUCK_SECONDS:g} s: {error}")
         await asyncio.sleep(PAUSE_SECONDS)
 
     async def _fetch(self, keyspace: KeyspaceId) -> None:

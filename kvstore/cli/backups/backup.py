@@ -33,7 +33,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.reach import reach_all
-from kvstore.cli.render import bytes_text, counted, note, print_json
+from kvstore.cli.render import bytes_text, counted, note, print_json, visible
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
@@ -118,6 +118,7 @@ async def take(
                         bytes_per_second=rate * MIB,
                         compress=not no_compress,
                         on_restart=lambda name: note(f"keyspace {name}: its snapshot is lost, so it is read again"),
+                        on_wait=lambda reason: note(visible(reason)),
                     )
                     kept = await _resume(run, cluster, destination)
                     with suppress(AttributeError, OSError):  # Windows, or a system call filter

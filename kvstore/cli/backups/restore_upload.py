@@ -22,12 +22,13 @@ from kvstore.base.errors import RateLimited
 from kvstore.base.versions import Feature
 from kvstore.cli.cluster_version import needs_upgrade
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
+from kvstore.cli.render import note, visible
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, describe, read_answer
 from kvstore.cli.shard_routes import RouteIndex, parse_routes
 from kvstore.wire.progress import transfer_seconds_max
 
 STUCK_SECONDS = 60.0
+SILENT_SECONDS = 5.0  # without progress, before the user is told why
 TIMEOUT_MS = 20_000
 ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
 ROUTES_SECONDS = 1.0
@@ -54,6 +55,7 @@ class Uploader:
         self._turn = 0  # round-robin index into the user's endpoints
         self._progress_at = 0.0  # when a request last succeeded
         self._limited = False  # the user was told of the rate limit
+        self._waiting = False  # the user was told of the present lack of progress
 
     async def post(
         self,
@@ -92,11 +94,16 @@ class Uploader:
                     self._routes_until = 0.0
                 if needs is not None and await needs_upgrade(self._rest, failed, needs):
                     raise CommandFailed("INVALID", failed.message) from None
-                stuck = time.monotonic() > max(begun, self._progress_at) + STUCK_SECONDS + owed
-                if failed.code in FINAL or failed.code in final or stuck:
+                idle = time.monotonic() - max(begun, self._progress_at) - owed
+                if failed.code in FINAL or failed.code in final or idle > STUCK_SECONDS:
                     raise
+                if idle > SILENT_SECONDS and not self._waiting:
+                    self._waiting = True
+                    note(
+                        f"keyspace {self._keyspace}: retrying for up to {STUCK_SECONDS:g} s: {visible(failed.message)}"
+                    )
             else:
-                self._progress_at = time.monotonic()
+                self._progress_at, self._waiting = time.monotonic(), False
                 return answer
             await asyncio.sleep(pause)  # not the whole wait: an operator may raise the limit meanwhile
             pause = min(2 * pause, 1.0)
