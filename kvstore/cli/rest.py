@@ -166,9 +166,14 @@ class Rest:
     @overload
     async def change(self, method: str, path: str, body: Any = None) -> Any: ...
     @overload
-    async def change(self, method: str, path: str, body: Any = None, *, kind: type[T]) -> T: ...
-    async def change(self, method: str, path: str, body: Any = None, *, kind: Any = object) -> Any:
-        """Send a mutating request. Raises CommandFailed, with an unknown outcome if the response is lost."""
+    async def change(self, method: str, path: str, body: Any = None, *, kind: type[T], reading: bool = False) -> T: ...
+    async def change(
+        self, method: str, path: str, body: Any = None, *, kind: Any = object, reading: bool = False
+    ) -> Any:
+        """Send a request once. Raises CommandFailed, with an unknown outcome if the response is lost.
+
+        `reading` marks a request that changes no data, and so has no outcome to be unsure of.
+        """
         assert self._session is not None, "use it as a context manager"
         try:
             data = None if body is None else msgspec.json.encode(body)
@@ -184,7 +189,7 @@ class Rest:
                     data=data,
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
-                    return await read_answer(response, kind, reading=False)
+                    return await read_answer(response, kind, reading=reading)
             except CommandFailed as failed:
                 if not is_unavailable(failed):
                     raise
@@ -194,9 +199,12 @@ class Rest:
                 self.try_last(endpoint)
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 self.try_last(endpoint)  # it may accept and never answer
+                message = f"no answer from {endpoint}: {describe(error)}"
+                if reading:
+                    raise CommandFailed("TIMEOUT", message) from None
                 raise CommandFailed(
                     "TIMEOUT",
-                    f"no answer from {endpoint}: {describe(error)}; the change may have been applied",
+                    f"{message}; the change may have been applied",
                     hint="Check kvctl status, members or shards before retrying.",
                     exit_code=failure.UNKNOWN,
                 ) from None

@@ -73,6 +73,14 @@ def test_a_removed_node_counts_as_gone_even_when_another_has_its_name(lost):
     eventually(lambda: ctl("status", exit_code=None).exit_code == 0)
 
 
+def test_a_check_counts_it_once_and_claims_no_change(lost):
+    *_, ctl = lost
+    eventually(lambda: "without a running replica" in ctl("status", exit_code=None).stderr)
+    shown = ctl("check", exit_code=1).stdout
+    assert shown.splitlines()[-1] == "3 shards: 3 incomplete; 1 keyspace with unchecked keys"
+    assert "may have" not in shown
+
+
 def findings(ctl):
     return json.loads(ctl("doctor", "-o", "json", exit_code=1).stdout)
 

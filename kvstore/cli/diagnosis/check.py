@@ -50,12 +50,14 @@ async def check(target: Target, shards: tuple[int, ...]) -> None:
             reports.append(report)
             if not target.json:
                 _show(report)
-    totals = Counter(report["status"] for report in reports)
+    totals = Counter(report["status"] for report in reports if report["shard"] is not None)
     if target.json:
         print_json(reports)
     else:
         summary = ", ".join(f"{number:,} {status}" for status, number in sorted(totals.items()))
-        click.echo(f"{counted(len(reports), 'shard')}: {summary}")
+        if lacking := len(reports) - totals.total():
+            summary += f"; {counted(lacking, 'keyspace')} with unchecked keys"
+        click.echo(f"{counted(totals.total(), 'shard')}: {summary}")
     if totals["consistent"] < len(reports):
         sys.exit(failure.FAILED)
 
@@ -88,7 +90,7 @@ def _incomplete(shard: int | None, error: str) -> Unchecked:
 
 async def _check(rest: Rest, shard: int, *, keep_going: bool) -> Outcome:
     try:
-        return await rest.change("POST", f"/v1/shards/{shard}/check", kind=documents.ConsistencyReport)
+        return await rest.change("POST", f"/v1/shards/{shard}/check", kind=documents.ConsistencyReport, reading=True)
     except CommandFailed as error:
         if not keep_going or error.code == "UNREACHABLE":
             raise
@@ -105,7 +107,8 @@ def is_only_damaged(report: documents.ConsistencyReport) -> bool:
 
 def _show(report: Outcome) -> None:
     if "error" in report:
-        click.echo(f"shard {report['shard'] or 'unknown'}: {report['status']}: {report['error']}")
+        subject = f"shard {report['shard']}: " if report["shard"] else ""
+        click.echo(f"{subject}{report['status']}: {report['error']}")
         return
     click.echo(f"shard {report['shard']}: {report['status']} at index {report['index']}")
     if report["status"] == "consistent":
