@@ -18,7 +18,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.base import documents
 from kvstore.base.errors import Conflict, Invalid, KVError, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.shards import ReplicaRole
+from kvstore.base.shards import ReplicaRole, loses_majority
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.members import MemberRecord
@@ -52,7 +52,7 @@ class RemovalCheck:
         names: set[str] = set()
         for shard in self._router.descriptors():
             voters = {one.node for one in shard.replicas if one.role == ReplicaRole.VOTER}
-            if member.node in voters and 2 * len(voters.difference(removed, [member.node])) <= len(voters):
+            if member.node in voters and loses_majority(voters, [*removed, member.node]):
                 names.add(self._router.keyspaces.name(shard.keyspace))
         if names:
             lost = listing(sorted(names))

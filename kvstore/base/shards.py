@@ -7,6 +7,7 @@ Invariant: `version` increases with each split and merge, `conf` with each membe
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 
 import msgspec
@@ -80,3 +81,16 @@ def user_bounds(descriptor: ShardDescriptor) -> tuple[bytes, bytes]:
     start = descriptor.start[len(prefix) :]
     end = descriptor.end[len(prefix) :] if descriptor.end.startswith(prefix) else b""
     return start, end
+
+
+def uncovered(keyspaces: Iterable[str], ranges: Iterable[tuple[str, bytes, bytes]]) -> list[str]:
+    """The keyspaces with keys outside the ranges. A range is (keyspace, start, end), and an empty end is no bound."""
+    reached: dict[str, bytes | None] = dict.fromkeys(keyspaces, b"")  # None: the last key
+    for keyspace, start, end in sorted(ranges):
+        if reached.get(keyspace) == start:
+            reached[keyspace] = end or None
+    return sorted(name for name, key in reached.items() if key is not None)
+
+
+def loses_majority(voters: set[str], gone: Iterable[str]) -> bool:
+    return 2 * len(voters.difference(gone)) <= len(voters)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from kvstore.base import documents
 from kvstore.base.damage_text import unrepaired_shards
 
+ID_DIGITS = 8  # of a node's id, as the log shows them
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 
 
@@ -71,15 +72,6 @@ def incomplete_keyspaces(statuses: Iterable[documents.Status]) -> list[str]:
     """The keyspaces that every node reports as incomplete. One node's routes may only be late."""
     reports = [set(status["incomplete_keyspaces"]) for status in statuses if "incomplete_keyspaces" in status]
     return sorted(set.intersection(*reports)) if reports else []
-
-
-def uncovered(keyspaces: Iterable[str], ranges: Iterable[tuple[str, bytes, bytes]]) -> list[str]:
-    """The keyspaces with keys outside the ranges, each of which is (keyspace, start, end)."""
-    reached: dict[str, bytes | None] = dict.fromkeys(keyspaces, b"")  # None: the last key
-    for keyspace, start, end in sorted(ranges):
-        if reached.get(keyspace) == start:
-            reached[keyspace] = end or None
-    return sorted(name for name, key in reached.items() if key is not None)
 
 
 def reasons_of(node: documents.Status | documents.NodeRow) -> dict[str, str]:

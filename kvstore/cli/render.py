@@ -32,6 +32,13 @@ def print_json(value: Any) -> None:
     click.echo(to_json(value, pretty=sys.stdout.isatty()))
 
 
+def print_answer(answer: Any, text: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json(answer)
+    else:
+        click.echo(text)
+
+
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
     import msgspec  # deferred, to keep --help fast
 

@@ -32,7 +32,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
-from kvstore.base.shards import Route, ShardDescriptor
+from kvstore.base.shards import Route, ShardDescriptor, uncovered
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -379,12 +379,9 @@ class ShardRouter:
         Invariant: whatever reports on every shard asks this too. Routes are not stored, so after a restart a shard
                    whose replicas are all down is in no node's table.
         """
-        _, numbers, routes = self.routes()
-        reached: dict[int, bytes | None] = dict.fromkeys(numbers.values(), b"")  # None: the last key
-        for route in routes:  # in key order
-            if reached.get(route.keyspace) == route.start and counts(route):
-                reached[route.keyspace] = route.end or None
-        return sorted(name for name, number in numbers.items() if reached[number] is not None)
+        routes = filter(counts, self._map.routing().routes)
+        names = {number: name for name, number in self.keyspaces.numbers().items()}
+        return uncovered(names.values(), [(names.get(one.keyspace, ""), one.start, one.end) for one in routes])
 
     def descriptors(self) -> list[ShardDescriptor]:
         return self._map.descriptors()

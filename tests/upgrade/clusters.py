@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 import sys
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -68,6 +69,12 @@ def released_cluster(folder, nodes, release=RELEASE_0_3):
     for node in cluster.nodes.values():
         node.surroundings = old
     return cluster, old
+
+
+def kvctl(cluster, command, node="n1"):
+    program = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()"]
+    arguments = ["--endpoints", cluster[node].address, *command.split()]
+    return asyncio.to_thread(subprocess.run, [*program, *arguments], capture_output=True, text=True, timeout=60)
 
 
 def directory_format(folder):

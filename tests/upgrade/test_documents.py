@@ -1,9 +1,6 @@
 """The administrative documents of every release have their declared types, and kvctl reads them."""
 
-import asyncio
 import json
-import subprocess
-import sys
 
 import aiohttp
 import jsonschema_rs
@@ -18,7 +15,7 @@ from kvstore.base import documents
 from kvstore.base.clock import SystemClock
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
-from tests.upgrade.clusters import released_cluster
+from tests.upgrade.clusters import kvctl, released_cluster
 from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, RELEASE_0_4
 
 pytestmark = pytest.mark.slow
@@ -69,12 +66,6 @@ async def connect(cluster):
 
     await until(has_driver)
     return aiohttp.ClientSession(f"http://{cluster.endpoints[0]}")
-
-
-def kvctl(cluster, command):
-    program = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()"]
-    arguments = ["--endpoints", cluster.endpoints[0], *command.split()]
-    return asyncio.to_thread(subprocess.run, [*program, *arguments], capture_output=True, text=True, timeout=60)
 
 
 def declared_part(value, kind):

@@ -7,20 +7,21 @@ Invariant: the JSON of `members`, `shards` and `routes` has the REST API's field
 from __future__ import annotations
 
 import asyncio
-import sys
 from base64 import b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 import click
 
 from kvstore.base import documents
 from kvstore.base.ids import META_SHARD
-from kvstore.base.versions import Feature
-from kvstore.cli.admin.placement import can_stop, drain, host_option, path_of, scatter, undrain
+from kvstore.base.shards import uncovered
+from kvstore.cli.admin.placement import can_stop, drain, scatter, undrain
+from kvstore.cli.admin.removal import remove
 from kvstore.cli.cluster_status import (
+    ID_DIGITS,
     NodeView,
     ShardView,
     awaits_repair,
@@ -32,23 +33,27 @@ from kvstore.cli.cluster_status import (
     reasons_of,
     shard_views,
     titled,
-    uncovered,
 )
-from kvstore.cli.cluster_version import allows
 from kvstore.cli.diagnosis.observed import NodeSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Contact, Reached, reach_all
 from kvstore.cli.records import readable, typed
-from kvstore.cli.render import bytes_text, columns, duration_text, note, print_json, print_table, round_trip_text
+from kvstore.cli.render import (
+    bytes_text,
+    columns,
+    duration_text,
+    note,
+    print_answer,
+    print_json,
+    print_table,
+    round_trip_text,
+)
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
-from kvstore.cli.threads import confirm
 
 CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
-REMOVAL_SECONDS = 3_600.0  # the other copies of the node's replicas are read first
-ID_DIGITS = 8  # as the log shows them
 MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for
 MEMBERS_COLUMNS = 115
 STATUS_SECONDS = 2.0  # a paused node must not delay the others' status
@@ -400,7 +405,7 @@ async def transfer(target: Target, shard: int, to_node: str) -> None:
         answer = await rest.change(
             "POST", f"/v1/shards/{shard}/transfer", {"node": to_node}, kind=documents.LeaderTransferred
         )
-    _done(target, answer, f"{to_node} leads shard {shard}")
+    print_answer(answer, f"{to_node} leads shard {shard}", as_json=target.json)
 
 
 @shards.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl shards split --at m\n  kvctl shards split 2")
@@ -426,7 +431,11 @@ async def split(target: Target, shard: int | None, key: bytes | None) -> None:
     at = typed(field_bytes(answer, "at"))
     child = answer["child"]
     text = f"shard {shard} already ends at {at}"
-    _done(target, answer, text if child is None else f"shard {shard} ends at {at} now; shard {child} begins there")
+    print_answer(
+        answer,
+        text if child is None else f"shard {shard} ends at {at} now; shard {child} begins there",
+        as_json=target.json,
+    )
 
 
 @shards.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl shards merge 2\n  kvctl shards merge --at m")
@@ -461,7 +470,7 @@ async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
                 hint="List the shard boundaries with `kvctl shards`.",
             )
         answer = await rest.change("POST", f"/v1/shards/{shard}/merge", {"absorb": neighbour}, kind=documents.Merge)
-    _done(target, answer, f"merged shard {neighbour} into shard {shard}")
+    print_answer(answer, f"merged shard {neighbour} into shard {shard}", as_json=target.json)
 
 
 async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
@@ -475,13 +484,6 @@ async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
         if start <= key and (not end or key < end):
             return shard
     raise CommandFailed("UNAVAILABLE", "no route is known for the key", hint="Try again in a moment.")
-
-
-def _done(target: Target, answer: object, text: str) -> None:
-    if target.json:
-        print_json(answer)
-    else:
-        click.echo(text)
 
 
 # ---------------------------------------------------------------------------------------------------------- routes
@@ -527,47 +529,7 @@ def node() -> None:
 node.add_command(drain)
 node.add_command(undrain)
 node.add_command(can_stop)
-
-
-@node.command("remove", epilog="\b\nExample:\n  kvctl node remove n2")
-@click.argument("name")
-@host_option
-@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
-@click.option("--force", is_flag=True, help="Remove a node that is down even if a shard needs its disk.")
-@kvctl_command
-async def node_remove(target: Target, name: str, host: bool, yes: bool, force: bool) -> None:
-    """Permanently remove a node or host from the cluster.
-
-    A running node shuts down when it is removed, so drain it first. Its replicas are rebuilt on other members, if any
-    are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
-
-    If it runs and still has replicas, another copy of each is first read to the end, to rule out damage. If it is
-    down and a shard can have no majority without it, the removal is refused, once every member runs 0.5.0.
-    --force gives up that replica.
-    """
-    path = path_of(name, host=host)
-    async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        # Pin the node id, so that a delayed request cannot remove a new node with the same name.
-        members = await rest.get("/v1/members", list[documents.Member])
-        force = force and await allows(rest, Feature.FORCED_REMOVAL)  # until then, nodes neither need nor know it
-    async with target.rest(seconds=REMOVAL_SECONDS) as rest:
-        if host:
-            rows = [row for row in members if (row["labels"].get("host") or row["name"]) == name]
-            ids = [row["node_id"] for row in rows][:1]
-            which = f" ({', '.join(row['name'] for row in rows)})" if rows else ""
-        else:
-            ids = [row["node_id"] for row in members if row["name"] == name and row["state"] != "left"]
-            which = f" ({ids[0][:ID_DIGITS]})" if len(ids) == 1 else ""
-        known = len(ids) == 1  # gossip may also list a former node while the member records are unavailable
-        if not yes and sys.stdin.isatty():
-            await confirm(f"Permanently remove {name}{which}?")
-        query = ({"node_id": ids[0]} if known else {}) | ({"force": "true"} if force else {})
-        path += f"?{urlencode(query)}" if query else ""
-        if host:
-            answer = await rest.change("DELETE", path, kind=documents.HostRemoved)
-            _done(target, answer, f"removed {', '.join(answer['nodes']) or 'nothing'}")
-        else:
-            _done(target, await rest.change("DELETE", path, kind=documents.MemberRemoved), f"removed {name}")
+node.add_command(remove)
 
 
 @click.group()
@@ -589,7 +551,7 @@ async def replicas_add(target: Target, shard: int, on_node: str) -> None:
         answer = await rest.change(
             "POST", f"/v1/shards/{shard}/replicas", {"node": on_node}, kind=documents.ReplicaAdded
         )
-    _done(target, answer, f"shard {shard} has a replica on {on_node}")
+    print_answer(answer, f"shard {shard} has a replica on {on_node}", as_json=target.json)
 
 
 @replicas.command("remove", epilog="\b\nExample:\n  kvctl replicas remove 2 n1")
@@ -605,4 +567,4 @@ async def replicas_remove(target: Target, shard: int, on_node: str) -> None:
         answer = await rest.change(
             "DELETE", f"/v1/shards/{shard}/replicas/{quote(on_node, safe='')}", kind=documents.ReplicaRemoved
         )
-    _done(target, answer, f"shard {shard} has no replica on {on_node} any more")
+    print_answer(answer, f"shard {shard} has no replica on {on_node} any more", as_json=target.json)

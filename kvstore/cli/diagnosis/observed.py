@@ -18,7 +18,8 @@ from kvstore.base import documents
 from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.health import Ailment
-from kvstore.cli.cluster_status import reasons_of, titled, uncovered
+from kvstore.base.shards import uncovered
+from kvstore.cli.cluster_status import reasons_of, titled
 from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, Rest, bad_response, document_of, is_unavailable
 
