@@ -1,5 +1,7 @@
-"""Goal: a node that stops answers what it has begun to answer, takes nothing more, and keeps its peers until then.
-Method: the whole application on a socket before a backend whose answers wait for the test."""
+"""A stopping node finishes its requests, accepts no new ones, and keeps its peer connections until then.
+
+The application runs on a socket, with a backend whose responses wait for the test.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Goal: a backup that is one file is whole or not there, whenever its program is killed; and no tar, whatever is in it,
-does more than fail to verify.
+"""A .tar backup is complete or absent, whenever its process is killed. A malformed tar only fails to verify.
 
-Method: a program of its own makes one and ends at its first, second, ... change of the file system, until it gets
-through. Tars are cut, altered and made by hand. What is wrong inside pieces is tried in test_verify, on tars as well.
+A child process exits at its first, second and each later file system change, until it completes. Other tars are
+truncated, altered or built by hand. test_verify covers damage inside pieces, also for tars.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Goal: a backup of a running cluster is what a linearizable reader of each piece would have seen at one moment,
-whatever shards and leaders do meanwhile; and a restore brings it back exactly, into a cluster of any size.
+"""Each piece of a backup is a linearizable read of its range, while shards and leaders change.
 
-Method: writers remember what each revision of their keys was. A piece at revision R must hold, of every key in its
-range, just what was written last at or below R; everything that was acknowledged before the backup began must be in it;
-and two keys of one group, always written together, must agree.
+A restore reproduces it exactly, in a cluster of any size. Writers record every revision of their keys. A piece at
+revision R must hold each key's last write at or below R. It must include everything that was acknowledged before the
+backup began, and two keys of one group that are always written together must agree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: the commands say what they did or what is wrong, with the exit codes that scripts rely on.
-
-Method: kvctl as a user calls it, on folders made by hand; no cluster is there.
-"""
+"""The output and exit codes of the backup commands, on hand-built folders without a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: what is missing of a range is found exactly. Method: random ranges against a set of small keys."""
+"""The gaps of random ranges, compared with a set of short keys."""
 
 from __future__ import annotations
 

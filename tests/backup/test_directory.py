@@ -1,7 +1,4 @@
-"""Goal: a backup that was stopped goes on from what is whole, and a folder of something else is left alone.
-
-Method: folders as a kill may leave them, and as people may name them by mistake.
-"""
+"""An interrupted backup resumes from its complete pieces, and an unrelated folder is left untouched."""
 
 from __future__ import annotations
 

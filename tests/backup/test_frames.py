@@ -1,7 +1,7 @@
-"""Goal: a piece is what was written, or is refused; and old pieces stay readable.
+"""A piece reads back as written or is refused, and old pieces stay readable.
 
-Method: streams cut into any portions, every single byte of one flipped, frames left out and exchanged, and a blob that
-is kept for ever.
+Streams are divided at any point, each byte is flipped, and frames are omitted or swapped. A stored sample pins the
+format.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Goal: any replica gives all that was acknowledged before it was asked, of one moment, and refuses what it can't give.
+"""Any replica serves one point in time that includes all earlier acknowledged writes, or refuses.
 
-Method: real nodes whose replicas are asked directly, followers first; flushes come only when they are asked for.
+The tests call the replicas of real nodes directly, followers first. Flushes happen only on request.
 """
 
 from __future__ import annotations

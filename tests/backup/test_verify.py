@@ -1,7 +1,4 @@
-"""Goal: a backup that is not the one that was taken does not verify, and the file that is wrong is named.
-
-Method: a small backup, damaged in each way that a disk, a copy or a person may damage it.
-"""
+"""A damaged or altered backup fails to verify, and the error names the file."""
 
 from __future__ import annotations
 

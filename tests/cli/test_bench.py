@@ -1,5 +1,7 @@
-"""Goal: bench measures what it says, reports in the agreed form, and cleans up. Method: short runs against a real
-cluster, compared with what the store counted; a client that fails."""
+"""`kvctl bench` reports correct figures in the documented format, and cleans up.
+
+Short runs against a real cluster are compared with the store's own counters.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Goal: import and export lose nothing, and say where an import stopped. Method: round trips through a real cluster,
-a table of bad files, and a client that fails at a chosen frame."""
+"""Import and export lose nothing, and a failed import reports where it stopped.
+
+The tests use round trips through a real cluster, malformed files, and a client that fails at a chosen frame.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: the commands on the cluster show and change what they say. Method: kvctl against a real cluster."""
+"""kvctl's cluster commands, against a real cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: what the commands on keys print, and how they exit. Method: kvctl against a real cluster."""
+"""The output and exit codes of kvctl's key commands, against a real cluster."""
 
 from __future__ import annotations
 

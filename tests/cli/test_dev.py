@@ -1,5 +1,4 @@
-"""Goal: `kvstore dev` runs real nodes, tells what happens to them, and leaves nothing behind. Method: real processes,
-looked at through psutil."""
+"""`kvstore dev` runs real nodes, reports their exits, and leaves nothing behind."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Goal: kvctl doctor finds on a real cluster what it finds on paper (test_doctor), by the name of the node that has it.
+"""On a real cluster, `kvctl doctor` finds the faults of test_doctor and names the node.
 
-Method: faults are begun, several at a time, since each look takes two seconds of a node's events; then healed, one kill
-after the other at the end. Where a fault can't be had in one process, what the node meets the world by is replaced.
+Several faults are injected at once, because each run samples events for two seconds. A fault that one process cannot
+produce is injected through the node's environment.
 """
 
 from __future__ import annotations

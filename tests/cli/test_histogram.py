@@ -1,4 +1,4 @@
-"""Goal: the figures that bench prints are right. Method: sorted lists as the oracle, on values of every size."""
+"""The latency histogram of `kvctl bench`, compared with sorted lists of values of every magnitude."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: a log line can be read by people and by machines, whatever is logged. Method: records in, lines out."""
+"""Log lines stay readable and parsable, whatever is logged."""
 
 from __future__ import annotations
 

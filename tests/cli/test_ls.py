@@ -1,4 +1,4 @@
-"""Goal: what `kvctl ls` prints, and how it exits. Method: kvctl against a real cluster."""
+"""The output and exit codes of `kvctl ls`, against a real cluster."""
 
 from __future__ import annotations
 

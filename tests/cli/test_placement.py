@@ -1,4 +1,4 @@
-"""Goal: what kvctl says about placement is so. Method: kvctl against a real cluster, and against canned answers."""
+"""kvctl's placement commands, against a real cluster and against canned responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: bytes survive import and export, and can't fool a terminal. Method: hypothesis, and a table of bad lines."""
+"""Any bytes survive import and export, and are escaped for a terminal."""
 
 from __future__ import annotations
 

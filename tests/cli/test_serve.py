@@ -1,4 +1,4 @@
-"""Goal: `kvstore serve` refuses clearly, serves, and ends as it should. Method: real processes."""
+"""`kvstore serve` as a real process: its refusals, startup and exit."""
 
 from __future__ import annotations
 

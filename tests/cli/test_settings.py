@@ -1,4 +1,4 @@
-"""Goal: a node's configuration comes from where it should, and mistakes name their source. Method: tables."""
+"""The precedence of a node's configuration sources. An error names its source."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Goal: what kvctl draws only for people is drawn, and leaves their terminal as it was.
-
-Method: a pseudo-terminal, and a real cluster.
-"""
+"""kvctl's interactive output appears on a pseudo-terminal, and restores the terminal's state."""
 
 from __future__ import annotations
 

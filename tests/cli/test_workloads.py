@@ -1,4 +1,4 @@
-"""Goal: bench asks for what it says. Method: drawn frequencies against the exact distribution; counts of kinds."""
+"""The workloads of `kvctl bench` have the stated key distribution and mix of operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: every view lists the same keys and folders. Method: a real cluster, with shards that begin inside folders."""
+"""Every view lists the same keys and folders, also when shards begin inside folders."""
 
 import asyncio
 import base64

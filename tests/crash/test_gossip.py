@@ -1,7 +1,7 @@
-"""Goal: gossip tells paused, killed and restarted processes apart, and the cluster's secret is changed while all run.
+"""Gossip distinguishes paused, killed and restarted processes, and the secret rotates without a restart.
 
-Method: real processes; what they believe is read from their metrics and logs. Gossip is five times as fast as usual, so
-that a suspicion is dropped or becomes a death within seconds.
+The tests read the metrics and logs of real processes. Gossip runs at five times its usual speed, so that a suspicion is
+resolved within seconds.
 """
 
 from __future__ import annotations

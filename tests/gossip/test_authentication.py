@@ -1,5 +1,6 @@
-"""Goal: a datagram is let in once, and only if a member of this cluster has sealed it. Method: tables of forgeries; the
-window against a set that remembers everything; any bytes at all.
+"""A datagram is accepted once, and only if a member of this cluster authenticated it.
+
+The replay window is compared with a set that remembers every datagram.
 """
 
 from __future__ import annotations

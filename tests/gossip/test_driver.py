@@ -1,6 +1,4 @@
-"""Goal: the pure core works over real sockets, and nothing that arrives there harms it. Method: a few drivers on the
-loopback, on both kinds of event loop; floods from a socket that is no member's.
-"""
+"""The gossip core works over loopback sockets on both event loops, and withstands floods from a non-member."""
 
 from __future__ import annotations
 

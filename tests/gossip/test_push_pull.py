@@ -1,5 +1,6 @@
-"""Goal: whole states are exchanged only with members, within bounds, and a broken or hostile peer costs nothing but
-its connection. Method: a driver that serves, and a raw WebSocket behind a real hello as the other side.
+"""Full states are exchanged only with members, and within limits. A faulty peer only loses its connection.
+
+The peer is a raw WebSocket that completes a real handshake.
 """
 
 from __future__ import annotations

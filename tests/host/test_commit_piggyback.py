@@ -1,6 +1,6 @@
-"""Goal: a commit index costs no message of its own while another one follows, and comes soon where none does.
+"""The commit index travels with the next message, or is sent promptly if none follows.
 
-Method: whole hosts on virtual time, their counts of messages and what the followers have applied, when.
+Hosts run on virtual time. The tests count their messages and check when followers apply.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Goal: groups without work cost nothing, and whatever should wake one does, within the times of an awake group.
+"""Idle groups send nothing, and wake as quickly as an active group would respond.
 
-Method: whole hosts on virtual time, looked at from outside: who sleeps, who leads, what is sent. An election timeout of
-this world is 300 to 600 ms; a group is put to sleep after 900 ms without work.
+Hosts run on virtual time. The election timeout is 300 to 600 ms, and a group hibernates after 900 ms without work.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Goal: groups that sleep most of the time lose nothing, and wake up when it matters. Method: many seeds of faults.
+"""Mostly hibernating groups lose nothing under seeded faults, and wake when needed.
 
-Every few seconds somebody writes to a group, which has gone to sleep meanwhile; nodes crash, are cut off (also one
-way, also from one other only), come back, hand over, stop a single replica. At the end all is healed: every group must
-take a write within the time of an election, hold all that was acknowledged, and go to sleep again.
+Every few seconds a client writes to a hibernating group. Nodes crash, restart, transfer leadership, stop single
+replicas and are partitioned, also one way or from one peer. After healing, every group must accept a write within an
+election's time, hold every acknowledged write, and hibernate again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Goal: a turn of the loop executes a bounded number of operations; nothing is lost, reordered or starved by that.
+"""One loop iteration applies a bounded number of operations, and nothing is lost, reordered or starved.
 
-Method: whole hosts in simulation with a tiny bound; how much every turn has executed is counted around HostCore.apply.
+Simulated hosts have a tiny bound, and the tests count the operations around HostCore.apply.
 """
 
 from __future__ import annotations

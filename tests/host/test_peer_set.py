@@ -1,6 +1,6 @@
-"""Goal: a node is connected with exactly those that share a group with it, and a while longer with former ones.
+"""A node connects to exactly the nodes that share a group with it, and to former ones for a while longer.
 
-Method: a table of what happens to descriptors, and random histories compared with counting everything again.
+Random histories of descriptor changes are compared with a full recount.
 """
 
 from __future__ import annotations

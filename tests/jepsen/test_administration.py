@@ -1,12 +1,11 @@
-"""Goal: a cluster is changed in every way while clients work, and they notice nothing: what they saw is linearizable,
-nothing acknowledged is lost, and at the end every shard has all its replicas again.
+"""Clients see a linearizable store during every administrative change.
 
-Method: five real nodes; in an order drawn from a seed shards are split, merged and moved, their leaderships handed
-over, a node joins and is removed, one is drained, one is lost for ever, and the placement driver dies in the middle of
-what it carries out. Each must really happen. All the while every node is asked for the shards that it has applied: they
-never overlap; at the end they agree and leave no gap.
+No acknowledged write is lost, and every shard regains all its replicas. Five real nodes split, merge and move shards
+and transfer leaders in a seeded order. One node joins and is removed, one is drained, one is lost, and the placement
+driver dies during an operator. Each change must take place. The shards that a node has applied never overlap, and at
+the end all nodes agree and leave no gap.
 
-Every run draws another seed, and prints it; KVSTORE_TEST_SEED=N has the same order again.
+Each run prints a new seed. KVSTORE_TEST_SEED=N repeats its order.
 """
 
 from __future__ import annotations

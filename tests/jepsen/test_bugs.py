@@ -1,8 +1,7 @@
-"""Goal: the proof finds bugs. Method: each known bug is put back, and must be found; its seed must pass without it.
+"""The simulation finds each planted bug, and the same seed passes without the bug.
 
-The search begins with as much of a seed as was enough to show the bug last (jepsen/bugs/hints.json); a change of the
-code may have moved it, so the whole seed and others are looked at, too. `make bugs` searches from 1 on, and renews
-the hints.
+The search begins with the excerpt of a seed that last exposed the bug (jepsen/bugs/hints.json). Since code changes can
+invalidate it, the whole seed and other seeds follow. `make bugs` searches from seed 1 and updates the hints.
 """
 
 from __future__ import annotations

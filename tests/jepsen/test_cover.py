@@ -1,4 +1,4 @@
-"""Goal: a gap and an overlap between shards are expected, and nothing else is. Method: tables of shards."""
+"""The checker reports gaps and overlaps between shards, and nothing else."""
 
 from __future__ import annotations
 

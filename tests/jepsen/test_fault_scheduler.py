@@ -1,5 +1,4 @@
-"""Goal: every fault that was asked for strikes before one strikes again, whatever the seed, and none that cannot strike
-keeps the others from it. Method: schedule nemeses that do nothing."""
+"""For any seed, every requested fault is injected before one repeats, and an impossible fault blocks no other."""
 
 from __future__ import annotations
 

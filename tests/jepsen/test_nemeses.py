@@ -1,5 +1,7 @@
-"""Goal: faults stay survivable, whatever is drawn: a minority, one loss at a time, one damaged node. Method: many
-seeds against a cluster that only says who runs; files damaged for real."""
+"""For any seed, faults stay survivable: they affect a minority, and lose or damage one node at a time.
+
+The cluster is a stub that tracks which nodes run. The damaged files are real.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Goal: what is loaded into a node moves its wall clock, and only that one, and slows or fails its syncs, all while it
-runs. Method: a child process that says what it sees."""
+"""The preloaded library shifts only the wall clock of a running process, and delays or fails its syncs."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Goal: a cluster that is healed and does not work again is no good one, whatever its clients saw. Method: the phases
-behind the attack, on a cluster that only says how it is."""
+"""A run fails if the healed cluster does not serve again, whatever its clients saw."""
 
 from __future__ import annotations
 

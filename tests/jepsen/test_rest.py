@@ -1,5 +1,7 @@
-"""Goal: what REST answers becomes the right outcome: done, certainly not done, unknown; a refused compare-and-set tells
-what was there instead. Method: a small HTTP server that answers as it is told, in order, or hangs up."""
+"""REST responses map to the outcomes applied, not applied and unknown.
+
+A failed compare-and-set returns the current value. A small HTTP server sends scripted responses or disconnects.
+"""
 
 from __future__ import annotations
 

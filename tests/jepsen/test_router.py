@@ -1,6 +1,7 @@
-"""Goal: between namespaces real packets are cut, slowed, lost and doubled, each direction for itself, and nothing of it
-is seen outside. Method: a router in a thread with a network of its own; sockets of this process that were made inside
-the nodes' namespaces stand for nodes."""
+"""Packets between namespaces are cut, delayed, dropped and duplicated per direction, without affecting the host.
+
+The router runs in a thread with its own network namespace. Sockets created in the nodes' namespaces stand in for nodes.
+"""
 
 from __future__ import annotations
 

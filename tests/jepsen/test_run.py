@@ -1,5 +1,4 @@
-"""Goal: a run on real processes ends with a verdict, its folder shows what happened, and failures are reported.
-Method: the command itself, for a few seconds, with faults that come often."""
+"""A short run on real processes gives a verdict, records what happened, and reports failures."""
 
 from __future__ import annotations
 

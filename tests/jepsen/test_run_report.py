@@ -1,5 +1,4 @@
-"""Goal: the folder of a run leads to everything, tells what is wrong, and shows texts as texts. Method: outcomes and
-histories made by hand; outages are found in histories whose times are known."""
+"""A run's report links to all its files, shows failures and outages, and escapes text."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Goal: links between two nodes can be cut, slowed and made lossy, each direction for itself, and heal. Method: two
-"nodes", an echo server in this process and a dialer in a child process, so that the switch has two owners to tell
-apart; clients are this process."""
+"""Links between two nodes are cut, delayed, made lossy and healed, per direction.
+
+An echo server in this process and a dialer in a child process stand in for nodes, so that the switch has two owners to
+distinguish. This process is also the client.
+"""
 
 from __future__ import annotations
 

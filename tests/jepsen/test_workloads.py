@@ -1,5 +1,4 @@
-"""Goal: what a workload judges for itself is found when it is wrong, and not when it is right. Method: histories made
-by hand, each with one lie; the same without it is valid."""
+"""Each workload's own checks reject a history with one anomaly, and accept the same history without it."""
 
 from __future__ import annotations
 

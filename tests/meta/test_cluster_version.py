@@ -1,6 +1,6 @@
-"""Goal: the cluster's version rises exactly when every member has said that it runs it, and never falls; what it guards
-is refused until then. Method: tables for the decision, one replica for the refusals, a placement service for the round
-trip.
+"""The cluster version rises exactly when every member reports the new version, and never falls.
+
+Gated features are refused until then.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: records say who is a member, gossip says how each is; neither hides what the other one knows.
-
-Method: a table of what is known of one node by both, and the row that lists it.
-"""
+"""The member list combines the membership records with the state from gossip, and neither hides the other."""
 
 from __future__ import annotations
 

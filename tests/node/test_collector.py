@@ -1,6 +1,4 @@
-"""Goal: full collections come often, unless they take long.
-
-Method: the collector on a real loop; cycles that only a full collection finds."""
+"""Full garbage collections run often, unless they are slow."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Goal: nodes know each other, and who leads, by gossip; who stops, dies or comes back is known as that; a secret is
-changed, and addresses change, without anybody being lost.
+"""Nodes learn members, leaders, stops, crashes and restarts through gossip.
 
-Method: production nodes in this process, with gossip five times as fast as usual.
+Changing the secret or an address loses no member. Real nodes run in this process, with gossip at five times its usual
+speed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Goal: a listing equals the grouping of all keys, and never reads through a folder. Method: seeded keys and shards."""
+"""For seeded keys and shards, a listing equals the grouping of all keys, and skips over each folder's keys."""
 
 from bisect import bisect_left
 from random import Random

@@ -1,7 +1,6 @@
-"""Goal: what is installed from the wheel, as the manual says, is all that the tour needs, and typed.
+"""The wheel, installed as the manual says, is typed and is enough for the README's tour.
 
-Method: the commands of docs/installing.md build it in a copy of the sources and install it, with what it asks for, into
-an empty environment; the README's tour is taken there.
+The commands of docs/installing.md build it from a copy of the sources, and install it into an empty environment.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Goal: a node asks again who it is when others took it for gone, ends when it was removed, and connects with its
-neighbours only; where the meta group is led, removals are passed to gossip.
+"""A node registers again after it was reported gone, exits if it was removed, and connects only to its peer set.
 
-Method: one coordinator whose surroundings are values: a host that only says what it holds, a gossip that only believes,
-an administration that writes down what it was asked for.
+The meta leader passes removals to gossip. The coordinator's host, gossip and admin service are stubs.
 """
 
 from __future__ import annotations

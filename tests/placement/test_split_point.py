@@ -1,6 +1,6 @@
-"""Goal: a shard is cut near the middle of its data, or load, at a key that parts no group, with keys on both sides.
+"""A shard splits near the middle of its data or load, with keys on both sides and no key group divided.
 
-Method: random keys, with and without groups, against a count over all legal cuts; and the shapes that have none.
+Random keys are compared with a count over all legal split points.
 """
 
 from __future__ import annotations

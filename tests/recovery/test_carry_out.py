@@ -1,5 +1,6 @@
-"""Goal: whatever a kill has left of a replica's log, what goes on has one voter, keeps its ordinary entries, and leaves
-out what would bring another membership or shape back. Method: directories written record by record.
+"""Whatever a crash left in the log, a recovered replica has one voter and keeps its ordinary entries.
+
+It omits those that would restore another membership or range.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: what one survivor of three holds goes on, takes writes, and fills new nodes; the lost ones can't get in again.
-
-Method: real nodes that are killed, the directories worked on as `kvctl recover` does, and real nodes on them again.
-"""
+"""One survivor of three nodes is recovered, accepts writes and fills new nodes. The lost nodes cannot rejoin."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Goal: of each shard that has lost its majority the most advanced copy goes on, and no plan is made that would leave
-keys out or serve them twice. Method: surveys by hand, as a table."""
+"""Recovery keeps the most advanced copy of each shard without a majority, and refuses plans with gaps or overlaps."""
 
 from __future__ import annotations
 

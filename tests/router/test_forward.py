@@ -1,4 +1,4 @@
-"""Goal: requests carried to another node end with a clear error whatever happens to it or to this one."""
+"""A forwarded request ends with a clear error, whatever happens to either node."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Goal: what was reported as durable is there after SIGKILL and after a power cut, at whatever moment.
+"""Whatever was reported durable survives SIGKILL and a power cut.
 
-Method: a process writes and prints what was acknowledged; it is ended at a random moment, and its directory is opened
-here.
+A process writes and prints each acknowledgement. The test ends it at a random moment and opens its directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Goal: a flipped byte, a cut-off file, a lost environment are reported, and nothing damaged is ever served or voted
-with.
+"""A flipped byte, a truncated file or a missing environment is reported.
 
-Method: write with the stores, damage the file with ordinary writes while it is closed, and open again.
+Damaged data is never served or used to vote. The tests damage the files while the stores are closed, and then reopen
+them.
 """
 
 from __future__ import annotations

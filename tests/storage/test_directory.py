@@ -1,6 +1,6 @@
-"""Goal: a directory is used by one process, in one format, whole, or the node says in one line why not.
+"""A data directory is opened by one process, and only if it is complete and its format is known.
 
-Method: make directories, break them in every way that a person or a disk would, and open them.
+Otherwise the error says why.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: the disk counts as full below the bound, recovers by itself, does not flap, and the reserve comes and goes.
-
-Method: a given amount of free space, poll by poll.
-"""
+"""The disk counts as full below the threshold and recovers without flapping. The reserve is released and restored."""
 
 from __future__ import annotations
 

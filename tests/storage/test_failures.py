@@ -1,7 +1,7 @@
-"""Goal: a commit that fails ends the store: on_fatal exactly once, no done any more, nothing reported that is not
-durable. A full map is no failure: it grows.
+"""A failed commit stops the store: on_fatal runs once, and nothing more is reported durable.
 
-Method: commits that raise, a file system that loses power or room, a FUSE folder whose fsync fails, a tiny map.
+A full map grows instead. The faults are commits that raise, a file system that loses power or space, a FUSE folder
+whose fsync fails, and a tiny map.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Goal: what the journal has acknowledged survives any crash; damage is reported; its files stay few and bounded.
+"""Acknowledged journal records survive any crash, damage is reported, and the files stay bounded.
 
-Method: a journal over files in memory whose unsynced blocks a crash keeps or loses one by one; then bytes flipped in
-every place, files cut off and taken away; then the log store behind it.
+The files are in memory, where a crash keeps or loses each unsynced block. Later tests flip every byte, truncate and
+remove files, and add the log store.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: a cut-off LMDB file is detected by plain reads, and a sound one that is short is not mistaken for it.
-
-Method: real LMDB files of several shapes, cut at every place that matters.
-"""
+"""Plain reads detect a truncated LMDB file, and accept an intact file that is merely short."""
 
 from __future__ import annotations
 

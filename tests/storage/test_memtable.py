@@ -1,7 +1,4 @@
-"""Goal: the in-memory table is a sorted dict with tombstones, cheap to fill and to walk.
-
-Method: random puts against a dict, with enough keys that runs are sealed and merged.
-"""
+"""The memtable behaves like a sorted dictionary with tombstones. The tests use enough keys to seal and merge runs."""
 
 from __future__ import annotations
 

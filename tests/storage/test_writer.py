@@ -1,6 +1,5 @@
-"""Goal: the writer thread commits in order and in groups, tells the loop once a batch, and never stalls the loop long.
-
-Method: commits that wait for the test, and a pacer whose slices are counted.
+"""The writer thread commits in order and in batches, notifies the event loop once per batch, and never stalls it for
+long.
 """
 
 from __future__ import annotations

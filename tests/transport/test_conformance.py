@@ -1,7 +1,4 @@
-"""Goal: both transports keep one contract, so that what holds in simulation holds on sockets.
-
-Method: the same tests on real sockets and on a `MemoryNetwork`, each on the machine's clock.
-"""
+"""Real sockets and `MemoryNetwork` satisfy one contract, so that results from simulation hold in production."""
 
 from __future__ import annotations
 

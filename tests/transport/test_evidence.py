@@ -1,7 +1,4 @@
-"""Goal: a dead process is noticed within milliseconds, and nothing else is taken for one.
-
-Method: the probe against sockets in every state; a real process that is killed with SIGKILL, or stopped.
-"""
+"""Crash detection notices a dead process within milliseconds, and mistakes nothing else for one."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Goal: what is encoded comes back equal; whatever else comes in is a FrameError, and cheap.
-
-Method: golden bytes (the format is on the wire), hypothesis for round trips and for damage, a table of hostile frames.
-"""
+"""Frames survive a round trip and match their pinned bytes. Any other input raises FrameError at little cost."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Goal: only nodes of the cluster that know its secret get in, each knows whom it speaks to, and both sides can read
-in their logs why not. Method: tables for the pure checks; real transports, and a raw WebSocket as the attacker.
+"""The handshake admits only nodes with the cluster's secret and identifies both.
+
+Each side logs the reason for a refusal.
 """
 
 from __future__ import annotations

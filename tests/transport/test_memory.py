@@ -1,6 +1,6 @@
-"""Goal: the simulated network does to its nodes what a seed and the test say, and nothing else.
+"""The simulated network depends only on its seed and on the test.
 
-Method: nodes on a virtual loop, so seconds of silence take no time; runs are compared by a digest of all they saw.
+Nodes run on virtual time, and runs are compared by a digest of everything that they received.
 """
 
 from __future__ import annotations

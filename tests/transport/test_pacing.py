@@ -1,4 +1,4 @@
-"""Goal: pauses, rates and repeated warnings stay within what they promise. Method: tables on explicit time."""
+"""Pauses, rates and repeated warnings stay within their limits."""
 
 from __future__ import annotations
 

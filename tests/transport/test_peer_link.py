@@ -1,4 +1,4 @@
-"""Goal: Raft traffic between real sockets. Method: two or three transports in one loop on free ports."""
+"""Raft traffic between two or three transports on real sockets."""
 
 from __future__ import annotations
 

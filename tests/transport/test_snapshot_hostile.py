@@ -1,6 +1,6 @@
-"""Goal: a sender or receiver that breaks the rules costs the other end a typed error and a connection, no more.
+"""A snapshot sender or receiver that breaks the protocol only causes a typed error and a closed connection.
 
-Method: one end is a raw WebSocket that says what it likes after an honest hello.
+The faulty side is a raw WebSocket that completes a real handshake.
 """
 
 from __future__ import annotations

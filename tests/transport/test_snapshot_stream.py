@@ -1,6 +1,6 @@
-"""Goal: a snapshot arrives whole, once, within its bounds, or the sender knows why not.
+"""A snapshot arrives complete, once and within its limits, or the sender learns why not.
 
-Method: two transports on real sockets, with a proxy between them that cuts, or a handler that holds chunks back.
+Two transports use real sockets, with a proxy that cuts the connection or a handler that delays chunks.
 """
 
 from __future__ import annotations

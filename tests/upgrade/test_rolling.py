@@ -1,6 +1,7 @@
-"""Goal: a cluster of an older program is upgraded node by node, under load, without a failed request, and what the
-older program does not understand begins when the last node is done. Method: real processes of an older commit,
-which are stopped and started one by one as this program; and once back, as long as that is allowed.
+"""An older cluster is upgraded node by node under load, without a failed request.
+
+New features start after the last node. The tests restart real processes of an older commit one at a time, and roll one
+back while that is still allowed.
 """
 
 from __future__ import annotations

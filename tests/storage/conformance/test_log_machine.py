@@ -1,7 +1,7 @@
-"""Goal: whatever is done in whatever order, and wherever it crashes, the log is what a list says.
+"""The log matches a list, for any sequence of operations and crashes.
 
-Method: hypothesis drives a store and a model. The model keeps what the log was after each submission; what is found
-after a crash must be one of those, and none before the last that was reported as durable.
+Hypothesis drives a store and a model, which keeps the log after each submission. The log after a crash must be one of
+those, and no older than the last that was reported durable.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Goal: both log stores keep every promise of `protocol.LogStore`, also over restarts and crashes.
-
-Method: the same steps on LMDB and on memory, looked at while they run and after a reopening.
-"""
+"""The LMDB and in-memory log stores both satisfy `protocol.LogStore`, also across restarts and crashes."""
 
 from __future__ import annotations
 

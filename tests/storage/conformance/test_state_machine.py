@@ -1,8 +1,8 @@
-"""Goal: whatever is done in whatever order, and wherever it crashes, the state is what two dicts say.
+"""The state matches two dictionaries, for any sequence of operations and crashes.
 
-Method: hypothesis drives a store and a model of two shards. The model keeps what the disk may hold after each step of
-each job; what is found after a crash must be one of those, and none before the last that was reported as durable. What
-lies in an incomplete range is anything.
+Hypothesis drives a store and a model of two shards, which keeps what the disk may hold after each step of each job. The
+state after a crash must be one of those, and no older than the last that was reported durable. An incomplete range may
+hold anything.
 """
 
 from __future__ import annotations

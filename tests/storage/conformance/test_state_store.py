@@ -1,7 +1,4 @@
-"""Goal: both state stores keep every promise of `protocol.StateStore`, also over flushes, restarts and crashes.
-
-Method: the same steps on LMDB and on memory, looked at while they run and after a reopening.
-"""
+"""The LMDB and in-memory state stores both satisfy `protocol.StateStore`, also across flushes, restarts and crashes."""
 
 from __future__ import annotations
 
