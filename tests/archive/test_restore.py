@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 from kvstore.base.times import format_ms
-from kvstore.cli.backups import restore_archive
+from kvstore.cli.backups import archive_verify, restore_archive
 from kvstore.cli.backups import restore_run as restore
 from kvstore.cli.failure import CommandFailed
 from kvstore.storage.protocol import Record
@@ -228,6 +229,30 @@ def test_a_keyspace_without_a_cut_fails_the_restore_of_the_others(made):
         assert "restored 1 key" in result.stdout
         assert "never completed: huge" in result.stderr
         assert "has no cut of huge" in Kvctl(empty.endpoints[0]).error("archive", "verify", "arc", exit_code=1)
+
+
+@pytest.mark.parametrize("moment", ["waiting", "reading"])
+def test_a_first_cut_that_arrives_during_a_verification_counts_only_if_it_is_read(made, offline, monkeypatch, moment):
+    late = made.keyspace("late", 1)
+    made.set_cluster(NOW_MS + 1, format=cuts.LINEAGE_FORMAT, keyspaces={late.info.series: "late"})
+    verify_histories = archive_verify.verify_histories
+
+    async def sleep(_seconds):
+        if moment == "waiting":
+            late.add({b"k": b"1"})
+
+    def verify_then_add(*arguments):
+        report = verify_histories(*arguments)
+        if moment == "reading":
+            late.add({b"k": b"1"})
+        return report
+
+    monkeypatch.setattr(archive_verify, "asyncio", Mock(sleep=sleep))
+    monkeypatch.setattr(archive_verify, "verify_histories", verify_then_add)
+    if moment == "waiting":
+        assert "is valid: 1 cut of 1 keyspace" in offline("archive", "verify", "arc").stdout
+    else:
+        assert "has no cut of late" in offline.error("archive", "verify", "arc", exit_code=1)
 
 
 def test_a_keyspace_whose_cuts_end_before_those_of_others_is_named(ctl, made):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 
 import click
 
@@ -10,7 +11,8 @@ from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.histories import FIRST, histories_in
 from kvstore.archive.verify import Report, Verification
 from kvstore.archive.view import ArchiveView
-from kvstore.backup.encryption import WrongKey
+from kvstore.backup.encryption import KeyMismatch, WrongKey
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store
 from kvstore.cli import failure
 from kvstore.cli.backups.backup import SHOWN_MAX
@@ -37,10 +39,10 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
     problems and exits with 1. A gap is not a problem, but a keyspace without any cut is.
     """
     stores = {history: storage.open_history(url, history)} if history else histories_in(storage.open(url))
-    report = verify_histories(url, stores or {FIRST: storage.open(url)}, Report())
+    stores = stores or {FIRST: storage.open(url)}
+    report, without_cut = await _verify_all(url, stores)
     problems = report.problems
     gaps = None if problems else sum(span.gap is not None for one in stores.values() for span in Archive(one).spans())
-    without_cut = [] if problems else await _without_cut(list(stores.values()))
     if target.json:
         print_json(
             {
@@ -80,7 +82,22 @@ async def verify_command(target: Target, url: str, storage: Storage, history: st
             note(f"not checked: {counted(report.unlisted, 'piece')} that no manifest lists")
 
 
-async def _without_cut(stores: list[Store]) -> list[str]:
+async def _verify_all(url: str, stores: dict[str, Store]) -> tuple[Report, list[str]]:
+    """Returns the report and, if it has no problems, the keyspaces without a cut.
+
+    Invariant: a keyspace counts as having a cut only if it had one before the files were listed, so that it was read.
+    """
+    try:
+        without_cut = await _without_cut(stores.values())
+    except (BackupDamaged, KeyMismatch, NoArchive):
+        if (report := verify_histories(url, stores, Report())).problems:
+            return report, []
+        without_cut = await _without_cut(stores.values())  # a follower has only just created the archive
+    report = verify_histories(url, stores, Report())
+    return report, [] if report.problems else without_cut
+
+
+async def _without_cut(stores: Collection[Store]) -> list[str]:
     """The keyspaces that a restore would lack. A follower gets a moment to store a new one."""
     views = [ArchiveView(store) for store in stores]
     missing = {name for view in views if not view.cluster_at().successor for name in view.without_cut()}
