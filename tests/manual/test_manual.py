@@ -13,6 +13,7 @@ import click
 import pytest
 
 from docs.manual import client_reference, commands, configuration, http_reference
+from docs.manual.__main__ import build
 from docs.manual.assemble import GENERATED, ROOT, TOP_LEVEL, assemble, rewrite_links
 from kvstore import client
 from kvstore.api.openapi import openapi_document
@@ -121,3 +122,14 @@ def test_the_site_builds_without_a_warning_and_loads_nothing_from_elsewhere() ->
     for page in pages:
         loaded = re.findall(r'<(?:script|link|img)[^>]+(?:src|href)="([^"]+)"', page.read_text())
         assert not [one for one in loaded if urlsplit(one).netloc], page.name
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("link", "exit_code"), [("index.md#top", 0), ("index.md#gone", 1), ("gone.md", 1)])
+def test_a_broken_link_fails_the_build(tmp_path, capsys, link, exit_code) -> None:
+    (tmp_path / "pages").mkdir()
+    (tmp_path / "pages" / "index.md").write_text(f"# Top\n\n[text]({link})\n")
+    config = tmp_path / "mkdocs.yml"
+    config.write_text(f"INHERIT: {ROOT / 'mkdocs.yml'}\ndocs_dir: pages\nsite_dir: site\nnav: [index.md]\n")
+    assert build(config) == exit_code
+    assert (link in capsys.readouterr().err) == bool(exit_code)
