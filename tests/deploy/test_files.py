@@ -178,6 +178,7 @@ Every node serves these metrics at `GET /metrics`. The number of series does not
 The standard `process_*` metrics cover CPU time, memory, file descriptors and the start time.
 Workflow metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
 their own, since the alert rules treat every target of the job `kvstore` as a node.
+A queue's consumer has [metrics of its own](queues.md#consumer-loop).
 `deploy/` has Grafana dashboards and [alert rules](alerts.md).
 `pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
 

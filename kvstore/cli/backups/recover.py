@@ -228,4 +228,7 @@ async def report_command(target: Target, directory: Path) -> None:
     for path, report in reports.items():
         click.echo(f"{path}:")
         _print_findings(report.findings, len(report.findings))
-    note("when all is checked, remove the file on every survivor" if reports else f"{directory} has no recovery report")
+    if reports:
+        note("when all is checked, remove the file on every survivor")
+    else:
+        note(f"{directory} has no recovery report: a recovery writes one only if it has findings")
