@@ -1,4 +1,4 @@
-"""What is asked of a shard's leader, from a node that does not lead it."""
+"""Admin requests to a shard's leader from a node that does not lead the shard."""
 
 from __future__ import annotations
 

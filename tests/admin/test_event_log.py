@@ -1,6 +1,6 @@
 """The events that changes produce, and how similar ones are combined.
 
-Method: looks at routes and members made up here, one change each; a table of (before, after, the events).
+A table of (before, after, events) gives synthetic routes and members, with one change per row.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def member(name: str, state: str = "alive", boots: int = 1) -> MemberSeen:
 
 
 def reported(*looks: tuple[list[Route], list[MemberSeen]]) -> list[Event]:
-    """The events of the last look."""
+    """Feed the observations to a new event log and return the events that the last one produced."""
     event_log = EventLog()
     number = 0
     for at, (routes, members) in enumerate(looks):

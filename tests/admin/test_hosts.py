@@ -1,4 +1,4 @@
-"""Whole hosts are checked, drained, lost and removed. Method: simulated nodes with host labels."""
+"""Whole hosts are checked, drained, lost and removed. Uses simulated nodes with host labels."""
 
 from __future__ import annotations
 

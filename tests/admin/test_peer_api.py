@@ -1,4 +1,4 @@
-"""Signed questions between nodes."""
+"""Signed requests between nodes."""
 
 from __future__ import annotations
 

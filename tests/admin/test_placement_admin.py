@@ -1,4 +1,4 @@
-"""What a shard's leader does for the placement driver, and answers. Method: simulated nodes, asked as it asks."""
+"""How a shard's leader executes and answers the placement driver's requests. Uses simulated nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.replica.world import SHARD, SimNode, World, simulated
 
 
 class Leader:
-    """The administration of a node that leads the shard."""
+    """The placement admin service of a node that leads the shard."""
 
     def __init__(self, node: SimNode) -> None:
         self.reporter = Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
@@ -37,7 +37,7 @@ class Leader:
 
 @simulated
 async def test_a_swap_does_not_happen_long_after_its_operator_was_cancelled() -> None:
-    """The driver asks no more; what it had asked for waits at the leader for a learner that is down."""
+    """The driver stops retrying while its request waits at the leader for a learner that is down."""
     async with World(nodes=3, spare=1) as world:
         node = await world.leader()
         leader, spare, gone = Leader(node), world.nodes["d"], world.others(node)[0]
@@ -55,7 +55,7 @@ async def test_a_swap_does_not_happen_long_after_its_operator_was_cancelled() ->
 
 @simulated
 async def test_the_answer_to_a_step_reports_the_shards_load() -> None:
-    """Of a busy shard that counts as idle for a moment, the leader would be given others."""
+    """Otherwise a busy shard would briefly appear idle, and the driver would give its leader more shards."""
     async with World(nodes=3, spare=1) as world:
         node = await world.leader()
         await world.until(lambda: node.replica.leads is not None)
@@ -72,7 +72,7 @@ async def test_the_answer_to_a_step_reports_the_shards_load() -> None:
 
 @simulated
 async def test_a_removal_waits_for_a_driver_that_has_just_begun_but_not_for_who_has_died() -> None:
-    """Gossip takes the last leader of the meta group for alive for some seconds more; so the driver waits for it."""
+    """Gossip considers the previous meta leader alive for a few more seconds, so the new driver waits for it."""
     async with World(nodes=3) as world:
         await world.until(lambda: any(one.host.leads(META_SHARD) for one in world.founders))
         node = next(one for one in world.founders if one.host.leads(META_SHARD))

@@ -1,6 +1,7 @@
-"""Founding without a network: whatever the order and the crashes, all founders end in one cluster with one list.
+"""Bootstrap: in any start order and despite crashes, all founders end in one cluster with the same founder list.
 
-Method: nodes whose questions are answered straight from the others' memory; what a node has durable is its identity.
+There is no network: requests are answered directly from the other nodes' memory. A node's only durable state is its
+identity.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ class World:
 
     def __init__(self, seed: int = 0) -> None:
         self.rng = random.Random(seed)
-        self.disks: dict[str, NodeIdentity] = {}  # by name; outlives a crash
+        self.disks: dict[str, NodeIdentity] = {}  # by name; survives a crash
         self.listening: dict[str, str] = {}  # address -> name
         self.joined: dict[str, str] = {}  # name -> node id
-        self.refuses: set[str] = set()  # addresses that want another secret
+        self.refuses: set[str] = set()  # addresses that use a different cluster secret
 
     async def founding(self, address: str) -> FoundingState:
         await asyncio.sleep(0)
@@ -112,7 +113,7 @@ async def test_any_order_of_start_gives_one_cluster(order: tuple[str, ...]) -> N
 @pytest.mark.parametrize("crashing", NAMES)
 @pytest.mark.parametrize("seed", range(3))
 async def test_crash_before_the_identity_is_durable_is_repeated(crashing: str, seed: int) -> None:
-    """n1's list goes down with it: nobody has seen it. The others read it only once it is durable."""
+    """If n1 crashes, its founder list is lost unseen: the other nodes read the list only once it is durable."""
     world = World(seed)
 
     async def run(name: str) -> None:
@@ -130,7 +131,7 @@ async def test_founder_that_was_not_there_in_time_takes_part_later() -> None:
     late = asyncio.ensure_future(world.start("n2"))
     await asyncio.gather(world.start("n1"), world.start("n3"))
     await late
-    world.disks["n2"] = NodeIdentity(format_version=1, node=world.disks["n2"].node, name="n2")  # died before it wrote
+    world.disks["n2"] = NodeIdentity(format_version=1, node=world.disks["n2"].node, name="n2")  # crashed before writing
     await world.start("n2")
     world.check_one_cluster()
 
@@ -211,7 +212,7 @@ def founders_of(count: int) -> tuple[tuple[str, str, str], ...]:
     ],
 )
 def test_first_shards_are_spread_over_the_founders(count: int, meta: list[int], default: list[int]) -> None:
-    """By position in the list: five of the founders keep the cluster's records, three the first data."""
+    """Founders are chosen by list position: up to five hold the meta group, and up to three the first data shard."""
     founders = founders_of(count)
     shards = founding_shards(founders)
     assert [descriptor.id for descriptor, _ in shards] == [1, 2]
@@ -227,7 +228,7 @@ def test_first_shards_are_spread_over_the_founders(count: int, meta: list[int], 
 
 @pytest.mark.parametrize("zones", ["xxyz", "xxxyyzz", "xyxyxz", "xxxxxyz"])
 def test_the_first_shards_are_soon_spread_over_zones(zones: str) -> None:
-    """They are founded by names alone, since nobody knows the others' labels yet; the placement driver does."""
+    """Bootstrap places them by name, as the other nodes' labels are not yet known. The driver spreads them later."""
     founders = founders_of(len(zones))
     view = View()
     for (name, node, _), zone in zip(founders, zones, strict=True):

@@ -29,7 +29,7 @@ from tests.replica.world import World, simulated
 
 
 class Meta:
-    """The one key of the meta group that is looked at."""
+    """A stub of the meta group that holds only the version key."""
 
     def __init__(self, version: str | None) -> None:
         self.record = None if version is None else Record(version.encode(), 7, 7, 1)
@@ -62,10 +62,10 @@ def test_versions_are_compared_by_their_numbers(lower: str, higher: str) -> None
         ({"a": "0.2.0", "b": "0.2.0", "c": "0.2.0"}, None, "0.2.0"),
         ({"a": "0.3.0", "b": "0.2.0", "c": "0.3.0"}, None, "0.2.0"),
         ({"a": "0.3.0", "b": "0.3.0", "c": "0.3.0"}, "0.2.0", "0.3.0"),
-        ({"a": "0.2.0", "b": "0.2.0"}, None, None),  # c has not reported: it may be anything
-        ({"a": "0.2.0", "b": "", "c": "0.2.0"}, None, None),  # b does not say: the oldest
+        ({"a": "0.2.0", "b": "0.2.0"}, None, None),  # c has not reported, so its version is unknown
+        ({"a": "0.2.0", "b": "", "c": "0.2.0"}, None, None),  # b reports no version: assume the oldest
         ({"a": "0.2.0", "b": "0.2.0", "c": "0.2.0"}, "0.2.0", None),
-        ({"a": "0.2.0", "b": "0.2.0", "c": "0.2.0"}, "0.3.0", None),  # it never falls
+        ({"a": "0.2.0", "b": "0.2.0", "c": "0.2.0"}, "0.3.0", None),  # the version never decreases
         ({}, None, None),
     ],
 )
@@ -84,7 +84,7 @@ def test_a_removed_member_holds_nothing_up_and_a_record_says_what_its_member_run
     upgrades = Upgrades()
     upgrades.hear("a" * 32, "0.2.0")
     upgrades.hear("b" * 32, "0.2.0")
-    upgrades.hear("c" * 32, "")  # removed: no member any more
+    upgrades.hear("c" * 32, "")  # c has been removed from the cluster
     writes = upgrades.writes(members("0.1.0", "0.2.0"), Meta(None))  # type: ignore[arg-type]
     corrected, raised = writes
     assert msgspec.msgpack.decode(corrected.value or b"", type=MemberRecord).version == "0.2.0"
@@ -131,7 +131,7 @@ async def test_what_not_every_member_understands_is_refused_where_it_would_be_st
             assert isinstance(answer, Refused)
             assert (answer.code, answer.definite) == (Code.UNAVAILABLE, True)
             assert SINCE[feature] in answer.message
-        assert isinstance(await leader.put(b"k", b"v"), Results)  # what every version understands
+        assert isinstance(await leader.put(b"k", b"v"), Results)  # every version supports Put
         version.learn(SINCE[Feature.RESTORE])
         assert isinstance(await leader.mutate(restore), Results)
 
@@ -143,12 +143,12 @@ def test_the_manual_has_the_table() -> None:
 
 
 async def test_an_older_leader_is_asked_only_what_it_understands() -> None:
-    """0.1 refuses arguments that it does not know, so that its driver would hear of no newer node."""
+    """Version 0.1 rejects unknown arguments, so its driver would otherwise get no reports from newer nodes."""
     asked: list[dict[str, Any]] = []
 
     async def at_leader(shard, call):
         asked.append(call.arguments)
-        return call.decode_reply({"full": True})  # as 0.1 answers
+        return call.decode_reply({"full": True})  # the reply of version 0.1
 
     version = ClusterVersion()
     environment = SimpleNamespace(cluster_version=version, metrics=SimpleNamespace(add_gauge=lambda *_: None))

@@ -1,6 +1,6 @@
-"""Keyspaces: where the first shard goes, and that each founder founds at most once.
+"""Keyspace bootstrap: where the first shard is placed, and that each founder creates its replica at most once.
 
-Method: cluster views for the choice; simulated nodes with real hosts for the founding.
+Cluster views test the placement, and simulated nodes with real hosts test the creation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NEW = 77
         ({"nodes": "abcdef"}, ["abc"] * 4, 3, "def"),
         ({"nodes": "abcdef", "down": "d", "draining": "e", "full": "f"}, [], 3, "abc"),
         ({"nodes": "abcdef", "zones": "xxxyyz"}, [], 3, "adf"),
-        ({"nodes": "ab"}, [], 3, "ab"),  # as many as there are; repair adds the rest when there are more
+        ({"nodes": "ab"}, [], 3, "ab"),  # too few nodes; repair adds replicas when more join
     ],
 )
 def test_the_founders(nodes: dict[str, Any], shards: list[str], count: int, chosen: str) -> None:
@@ -64,13 +64,13 @@ async def test_a_founder_founds_once_and_a_late_one_joins_in() -> None:
         assert (state.descriptor.start, state.descriptor.end) == keyspace_range(2)
         key = keyspace_range(2)[0] + b"k"
         await first.put(b"k", b"v", shard=NEW)
-        await foundings[third.name].found(record)  # the leader may have written to it before: all the same
+        await foundings[third.name].found(record)  # works even if the leader has already contacted this node
         await world.until(lambda: _has(third, key))
         await ReplicaChange(first.host, NEW, timeout_seconds=20).remove(third.node)
         await world.until(lambda: NEW not in third.host.core.replicas, seconds=60.0)
         await foundings[third.name].found(record)
-        assert NEW not in third.host.core.replicas  # it was here: nothing rises again
-        await asyncio.sleep(1.0)  # of virtual time: the tombstone is durable
+        assert NEW not in third.host.core.replicas  # a removed replica is not recreated
+        await asyncio.sleep(1.0)  # simulated time for the tombstone to become durable
         await third.crash()
         await third.boot()
         await LateFounding(third.host).found(record)
@@ -92,7 +92,7 @@ def _has(node: SimNode, key: bytes) -> bool:
 
 @simulated
 async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_asked_again() -> None:
-    """Between its state and its log, too: two files, which are never written together."""
+    """This includes a crash between writing the state and the log, which are separate files written separately."""
     seen = set()
     async with World(flush_interval_ms=500) as world:
         await world.leader()
@@ -114,4 +114,4 @@ async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_asked_again(
             replica.raw.campaign()
             node.host.mark(replica)
             await world.until(lambda replica=replica: replica.leads is not None)  # type: ignore[misc]
-    assert seen == {(False, False), (True, False), (True, True)}  # in the state, in the log
+    assert seen == {(False, False), (True, False), (True, True)}  # (in the state store, in the log store)

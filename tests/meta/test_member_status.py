@@ -28,15 +28,15 @@ def view(state: MemberState, *, name: str = "n1", node: str = NODE, heard: float
         (BOUND, SUSPECT, "suspect"),
         (BOUND, DEAD, "dead"),
         (BOUND, LEFT, "left"),  # stopped, not removed
-        (BOUND, None, "dead"),  # gossip has never heard of it
-        (NOBODY, ALIVE, "alive"),  # it is just joining
+        (BOUND, None, "dead"),  # unknown to gossip
+        (NOBODY, ALIVE, "alive"),  # still joining
         (NOBODY, SUSPECT, "suspect"),
         (NOBODY, DEAD, None),
         (NOBODY, LEFT, None),
         (NOBODY, None, None),
-        (REMOVED, ALIVE, None),  # until it hears of it
+        (REMOVED, ALIVE, None),  # it has not yet learned of its removal
         (REMOVED, LEFT, None),
-        (None, ALIVE, "alive"),  # nobody could be asked: what gossip knows must do
+        (None, ALIVE, "alive"),  # the records are unavailable, so gossip alone decides
         (None, DEAD, "dead"),
         (None, LEFT, "left"),
         (None, None, None),

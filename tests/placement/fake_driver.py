@@ -24,11 +24,11 @@ class Leaders:
         self.shards = {number: _shard(number, nodes) for number, nodes in enumerate(shards, 2)}
         self.asked: list[str] = []
         self.refuse: Exception | None = None
-        self.full: set[str] = set()  # nodes whose disk is
-        self.records: dict[bytes, bytes] = {}  # of the history
+        self.full: set[str] = set()  # nodes whose disk is full
+        self.records: dict[bytes, bytes] = {}  # the stored operator history
         self.batches: list[int] = []
-        self.deaf = False  # the meta group takes no writes
-        self.silent = False  # does what is asked, but answers nothing of it
+        self.deaf = False  # the meta group rejects writes
+        self.silent = False  # leaders perform steps but return no shard report
 
     def _do(self, what: str, shard: int, conf: int, change: Callable[[dict[str, ReplicaRole]], None]) -> Any:
         self.asked.append(what)
@@ -91,14 +91,14 @@ class DriverRig:
         self.nodes = nodes
         self.dead: set[str] = set()
         self.removed: list[str] = []
-        self.silence = 0.0  # of those that are dead, when first looked at
-        self.mute = ""  # nodes that are alive, and whose reports do not arrive
+        self.silence = 0.0  # seconds for which gossip reports the dead nodes to have been down
+        self.mute = ""  # live nodes whose reports do not arrive
         self.desired = DesiredState()
         self.now = 100.0
         self.driver = PlacementDriver(leaders, now=self.now)
 
     async def second(self, *, reports: bool = True) -> None:
-        """A second: all that are alive report, the driver looks and acts."""
+        """Advance one second: the live nodes report, then the driver runs a round."""
         self.now += 1.0
         if reports:
             for node in self.nodes:

@@ -38,12 +38,12 @@ def number_of(key: bytes) -> int:
 
 
 class PaperCluster:
-    """Does what operators ask, one step of each a round, and shows it to the view as reports would."""
+    """Executes one step of each operator per round, and updates the view as reports would."""
 
     def __init__(self, rules: Thresholds = RULES) -> None:
         self.view = View(rules)
         self.controller = OperatorController(self.view)
-        self.replica_moves = 0  # without the next
+        self.replica_moves = 0  # excludes regroup moves
         self.regroup_moves = 0
         self.leader_moves = 0
         self.merges = 0
@@ -59,7 +59,7 @@ class PaperCluster:
         self.view.put_node(replace(self.view.nodes[node], **fields))  # type: ignore[arg-type]
 
     def add_shard(self, shard: int, voters: list[str], data_bytes: int = 0) -> None:
-        """Its range is a step of SHARD_STEP keys, behind the one of the shard numbered before."""
+        """Add a shard of SHARD_STEP keys, whose range follows that of the previous shard id."""
         known = ShardView(
             id=shard,
             keyspace=0 if shard == META_SHARD else 1,
@@ -74,7 +74,7 @@ class PaperCluster:
         self.view.put_shard(known)
 
     def round(self) -> int:
-        """One second: every running operator does a step; returns how many operators began."""
+        """Advance one second, in which each running operator executes a step. Return how many operators started."""
         view = self.view
         view.now += 1.0
         self._elect()
@@ -86,7 +86,7 @@ class PaperCluster:
         return len(self.controller.decide())
 
     def rest(self) -> int:
-        """Until nothing has run or begun for so long that no shard rests any more; returns the rounds up to then."""
+        """Run until the cluster has been idle for longer than `rest_seconds`. Return the last active round."""
         last = 0
         for number in range(ROUNDS_MAX):
             if self.round() or self.controller.running:
@@ -96,7 +96,7 @@ class PaperCluster:
         raise AssertionError("placement did not converge")
 
     def _elect(self) -> None:
-        """Leaders on nodes that are down are followed by others, where there is a quorum."""
+        """Replace the leaders on down nodes, for shards that have a quorum."""
         view = self.view
         down = [one.id for one in view.nodes.values() if one.health != Health.UP]
         led = {shard for node in down for shard in view.leaders[node] if view.shards[shard].leader == node}
@@ -116,7 +116,7 @@ class PaperCluster:
         if shard.leader is None or not has_quorum(self.view, shard):
             return
         if step.kind in NEEDS_TARGET and not self.view.is_up(step.node):
-            return  # a leader waits for a learner that cannot catch up
+            return  # the leader waits for a learner that cannot catch up
         if step.kind == StepKind.ADD_LEARNER:
             self.regroup_moves += operator.plan.kind == Kind.REGROUP
             self.replica_moves += operator.plan.kind != Kind.REGROUP
@@ -167,7 +167,7 @@ class PaperCluster:
 def uniform_cluster(
     nodes: int, shards: int, rng: random.Random, *, zones: int = 5, rules: Thresholds = RULES
 ) -> PaperCluster:
-    """Three replicas of each shard in three zones, at random among the emptiest."""
+    """A cluster whose shards each have three replicas, in random zones, on each zone's emptiest nodes."""
     cluster = PaperCluster(rules)
     ids = [cluster.add_node(number, zone=f"z{number % zones}") for number in range(nodes)]
     by_zone: dict[str, list[str]] = {}
@@ -191,15 +191,15 @@ class Result:
     replica_least: int
     leader_moves: int
     leader_least: int
-    replicas_off: float  # largest distance from its share, as a part of it
-    leaders_off: float  # the same from the mean
+    replicas_off: float  # largest deviation of a node from its share, as a fraction of that share
+    leaders_off: float  # largest deviation from the mean, as a fraction of the mean
     load_off: float  # how far the busiest node is above the mean
     restless: int
     seconds: float
 
 
 def least_moves(view: View) -> tuple[int, int]:
-    """(replicas, leaderships) that must move at least: what is missing below the bounds, or above them, or must go."""
+    """Lower bounds on (replica, leader) moves: the largest of the deficit, the surplus and the forced moves."""
     distances = replica_distances(view).values()
     missing = sum(max(0.0, -one.excess - one.tolerance) for one in distances)
     surplus = sum(max(0.0, one.excess - one.tolerance) for one in distances)
@@ -221,7 +221,7 @@ def measure(name: str, cluster: PaperCluster) -> Result:
     rounds = cluster.rest()
     seconds = time.process_time() - began
     moved = cluster.replica_moves - replicas, cluster.leader_moves - leaders
-    for _ in range(100):  # past every rest
+    for _ in range(100):  # longer than any shard's cooldown
         cluster.round()
     restless = cluster.replica_moves - replicas - moved[0] + cluster.leader_moves - leaders - moved[1]
     counts = [len(view.leaders[node.id]) for node in view.serving()]
@@ -237,7 +237,7 @@ def measure(name: str, cluster: PaperCluster) -> Result:
 
 
 def scenarios(nodes: int, shards: int, seed: int, rules: Thresholds = RULES) -> list[Result]:
-    """One after the other on one cluster, but for the first rows, which have one each."""
+    """Run the scenarios in sequence on one cluster."""
     rng = random.Random(seed)
     results = []
     joining = nodes // 10
@@ -251,7 +251,7 @@ def scenarios(nodes: int, shards: int, seed: int, rules: Thresholds = RULES) -> 
     results.append(measure("a node is lost", cluster))
     cluster.change_node(drained, draining=True)
     results.append(measure("a node is drained", cluster))
-    busy = sorted(cluster.view.nodes)[2:5]  # three nodes lead all that is hot
+    busy = sorted(cluster.view.nodes)[2:5]  # these three nodes lead the hottest shards
     hot = sorted(cluster.view.shards, key=lambda one: (cluster.view.shards[one].leader not in busy, rng.random()))
     for rank, shard in enumerate(hot):
         known = cluster.view.shards[shard]

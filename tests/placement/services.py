@@ -14,7 +14,7 @@ class FakeGossip:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.dead: dict[str, float] = {}  # node -> since
+        self.dead: dict[str, float] = {}  # node -> time of death
 
     def now(self) -> float:
         return 100.0

@@ -1,4 +1,4 @@
-"""Balance as tables and small views: what moves, what does not, and that no scheduler undoes another's work."""
+"""The balance schedulers on small views: what moves, what stays, and that no scheduler undoes another's work."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def counts(view: Any) -> str:
     [
         ({"nodes": "abc"}, ["abc"] * 4, "a4 b4 c4"),
         ({"nodes": "abcd"}, ["abc"] * 4, "a3 b3 c3 d3"),
-        ({"nodes": "abcd"}, ["abc"], "a1 b1 c1 d0"),  # nothing is gained
+        ({"nodes": "abcd"}, ["abc"], "a1 b1 c1 d0"),  # a move would gain nothing
         ({"nodes": "abcd"}, ["abc"] * 2, "a1 b2 c2 d1"),
         ({"nodes": "abcd", "draining": "d"}, ["abc"] * 4, "a4 b4 c4 d0"),
         ({"nodes": "abcd", "down": "d"}, ["abc"] * 4, "a4 b4 c4 d0"),
         ({"nodes": "abcd", "full": "d"}, ["abc"] * 4, "a4 b4 c4 d0"),
-        ({"nodes": "abcd", "zones": "xyzz"}, ["abc"] * 4, "a4 b4 c2 d2"),  # each zone has one of each shard
+        ({"nodes": "abcd", "zones": "xyzz"}, ["abc"] * 4, "a4 b4 c2 d2"),  # one replica of each shard per zone
         ({"nodes": "abcdef", "zones": "xxyyzz"}, ["ace"] * 4, "a2 b2 c2 d2 e2 f2"),
     ],
 )
@@ -47,8 +47,10 @@ def test_replicas_by_number(nodes: dict[str, Any], shards: list[str], expected: 
 
 
 def test_a_node_that_is_down_keeps_its_share_until_it_is_lost() -> None:
-    """Else the rest of its zone seems to lack what is on it, and balance tries thousands of moves that zones forbid,
-    each round, for minutes."""
+    """Otherwise the other nodes of its zone would appear to be below their share.
+
+    Balancing would then try thousands of moves that the zone rules forbid, in every round, for minutes.
+    """
     view = with_shards(view_of("abcdef", zones="xxyyzz", down="a", rules=WIDE), *["ace", "bdf"] * 20)
     assert {node: round(one.excess) for node, one in replica_distances(view).items()} == dict.fromkeys("abcdef", 0)
     view.now += WIDE.dead_after_seconds
@@ -70,7 +72,7 @@ def test_capacity_counts() -> None:
 
 
 def test_bytes_move_within_the_bounds_of_numbers() -> None:
-    """Ten large shards on three nodes, ten small ones on three others: large ones go over, as far as numbers allow."""
+    """With 20 large shards on three nodes and 20 small ones on three others, large ones move as far as counts allow."""
     view = view_of("abcdef", rules=replace_rules(balance_tolerance=0.2))
     with_shards(view, *["abc", "bca"] * 10, data_bytes=60 * MIB)
     with_shards(view, *["def", "efd"] * 10, first=100, data_bytes=MIB)
@@ -106,7 +108,7 @@ def test_leaders(nodes: str, shards: list[str], expected: list[int]) -> None:
 
 @pytest.mark.parametrize("trouble", [{"recovering": True}, *({"ailments": (kind,)} for kind in Ailment)])
 def test_leaderships_go_to_no_node_that_is_unhealthy_or_on_probation(trouble: dict) -> None:
-    """It has just handed them over."""
+    """Such a node has just transferred its leaderships away."""
     view = with_shards(view_of("abc", rules=WIDE), *["abc"] * 6, reads=900)
     view.put_node(replace(view.nodes["b"], **trouble))
     assert {plan.placement.leader for plan in [*plans(view, balance_leaders), *plans(view, balance_load)]} == {"c"}
@@ -114,7 +116,7 @@ def test_leaderships_go_to_no_node_that_is_unhealthy_or_on_probation(trouble: di
 
 def test_leaderships_go_to_no_node_that_is_drained_or_down() -> None:
     view = with_shards(view_of("abc", draining="b", rules=WIDE), *["abc"] * 6)
-    assert plans(view, balance_leaders) == []  # its shards are drain's business
+    assert plans(view, balance_leaders) == []  # the drain scheduler handles its shards
     view = with_shards(view_of("abcd", down="b", rules=WIDE), *["abc", "acd", "adc", "acd"])
     assert all(plan.placement.leader != "b" for plan in plans(view, balance_leaders))
 
@@ -150,7 +152,7 @@ def test_two_hot_shards_of_one_leader_are_parted() -> None:
 
 
 def test_one_hot_shard_is_left_where_it_is() -> None:
-    """Whoever leads it is the busiest."""
+    """Any node that leads the shard would be the busiest."""
     view = with_shards(view_of("abc"), "abc", reads=9_000)
     with_shards(view, "bca", "cab", first=10, reads=10)
     assert plans(view, balance_load) == []
@@ -163,7 +165,7 @@ def test_small_differences_move_nothing() -> None:
 
 
 def test_a_hot_shard_goes_to_an_idle_node_with_a_replica_of_its_own() -> None:
-    """All voters are busy: a follower's replica moves, and the newcomer leads."""
+    """All voters are busy, so a follower's replica moves to an idle node, which becomes the leader."""
     view = with_shards(view_of("abcdef"), "abc", "abc", "bca", "bca", "cab", "cab", reads=3_000)
     with_shards(view, *["def", "efd", "fde"] * 2, first=20)
     found = plans(view, balance_load)

@@ -1,4 +1,4 @@
-"""Operators: a step is done when the view shows it; time-outs, refusals, cancelling, rests, safety."""
+"""The operator controller: step completion from the view, timeouts, refusals, cancellation, cooldowns and safety."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def test_steps_are_done_when_the_view_shows_it() -> None:
     assert controller.observe() == [operator]
     assert operator.step == Step(StepKind.TRANSFER, "b")
     view.put_shard(replace(view.shards[2], leader="c"))
-    assert controller.observe() == []  # another one leads than was wanted
+    assert controller.observe() == []  # the leader is not the transfer's target
     view.put_shard(replace(view.shards[2], leader="b", voters=("a", "b", "c", "d"), learners=(), joint=True))
     assert controller.observe() == [operator]
     view.put_shard(replace(view.shards[2], voters=("b", "c", "d"), joint=True))
-    assert controller.observe() == []  # the joint state is not left yet
+    assert controller.observe() == []  # still in the joint configuration
     assert operator.state == State.RUNNING
     view.put_shard(replace(view.shards[2], joint=False))
     controller.observe()
@@ -56,7 +56,7 @@ def test_steps_are_done_when_the_view_shows_it() -> None:
 
 
 def test_a_removal_that_was_decided_about_other_replicas_is_given_up() -> None:
-    """Of four replicas one is too many. Somebody removes another one first; the last voter but two must stay."""
+    """One of four replicas is surplus. If a different one is removed first, the operator must fail to keep three."""
     view = with_shards(view_of("abcd"), "abcd")
     controller = OperatorController(view)
     plan = remove(view, view.shards[2], node="c", kind=Kind.REPAIR, reason="a test")
@@ -98,7 +98,7 @@ def test_a_repair_that_failed_is_not_tried_again_at_once() -> None:
 
 
 def test_a_newcomer_that_the_leader_cannot_reach_gives_way_to_another() -> None:
-    """Its node is up and reports; only the way between the two is cut."""
+    """The new replica's node is up and reports; only its link to the leader is cut."""
     view = with_shards(view_of("abcde", draining="c"), "abc")
     controller = OperatorController(view)
     (operator,) = controller.decide()
@@ -140,7 +140,7 @@ def test_what_a_cancelled_operator_has_begun_is_undone() -> None:
     assert controller.cancel(operator.id) is operator
     assert controller.cancel(operator.id) is None
     assert (operator.state, view.running) == (State.CANCELLED, {})
-    assert controller.decide() == []  # somebody may be adding it by hand
+    assert controller.decide() == []  # an administrator may be adding the learner manually
     view.now += LEARNER_SECONDS_MAX
     (next_one,) = controller.decide()
     assert steps_text(next_one.plan) == "-d"
@@ -162,7 +162,7 @@ def test_a_shard_that_fails_again_and_again_rests_longer() -> None:
 
 
 def test_important_ones_first() -> None:
-    """A lost replica before a drain before balance, under a limit of one operator in all."""
+    """With a limit of one operator, repair takes priority over drain and balance."""
     view = view_of("abcdef", lost="c", draining="b", rules=Thresholds(operators_max=1))
     with_shards(view, "abd", "adb", "acd", *["ade"] * 9)
     assert [operator.plan.kind for operator in OperatorController(view).decide()] == [Kind.REPAIR]
@@ -206,9 +206,9 @@ def test_the_last_majority_is_not_removed() -> None:
         ({}, "a", "", "a"),
         ({}, "abcd", "", ""),
         ({"down": "b"}, "abc", "", "ac"),
-        ({"down": "b"}, "ab", "", ""),  # it has lost its majority: nothing is left to be kept
+        ({"down": "b"}, "ab", "", ""),  # the majority is already lost, so there is no quorum to protect
         ({"removed": "b"}, "abc", "b", "ac"),
-        ({}, "abc", "b", "ac"),  # a moment ago: the view does not know it yet
+        ({}, "abc", "b", "ac"),  # just removed; the view does not show it yet
         ({}, "abcde", "b", ""),
         ({}, "abcde", "bc", "ade"),
     ],
@@ -225,18 +225,18 @@ def test_a_shard_relies_on_the_others_as_soon_as_a_node_has_failed(absent: str, 
 
 
 def test_a_removal_is_given_up_when_it_would_cost_the_quorum_by_now() -> None:
-    """Four voters, of which one is surplus; then another one dies, and a third."""
+    """While a surplus fourth voter is being removed, other voters fail or are removed."""
     view = with_shards(view_of("abcd"), "abcd")
     controller = OperatorController(view)
     (operator,) = controller.decide()
     assert steps_text(operator.plan) == "-d"
     view.put_node(replace(view.nodes["c"], health=Health.DOWN, down_since=view.now))
     controller.observe()
-    assert operator.state == State.RUNNING  # of a, b, c two are up
+    assert operator.state == State.RUNNING  # two of a, b, c are up
     view.put_node(replace(view.nodes["c"], health=Health.UP, down_since=0.0))
     controller.observe()
     shard = replace(view.shards[2], voters=("a", "b", "d"))
-    view.put_shard(shard)  # somebody took c out by hand
+    view.put_shard(shard)  # c was removed manually
     view.put_node(replace(view.nodes["b"], health=Health.DOWN, down_since=view.now))
     controller.observe()
     assert (operator.state, "quorum" in operator.error) == (State.FAILED, True)
@@ -259,8 +259,11 @@ def test_settings_have_names_and_bounds() -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("seed", range(25))
 def test_random_clusters_stay_safe_and_come_to_rest(seed: int) -> None:
-    """Nodes die, come back, are drained, removed and join at random while operators run. At every round: no shard has
-    two replicas on a node, none loses a quorum but by deaths, balance never crowds a zone. In the end all is calm."""
+    """Nodes fail, recover, are drained, are removed and join at random while operators run.
+
+    In every round, no shard has two replicas on one node and no operator costs a shard its quorum. In the end the
+    cluster converges.
+    """
     rng = random.Random(seed)
     cluster = PaperCluster(Thresholds(rest_seconds=5, dead_after_seconds=30))
     view = cluster.view

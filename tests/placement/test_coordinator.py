@@ -42,7 +42,7 @@ class FakeGossip:
     """Reports the states that a test sets."""
 
     def __init__(self, **states: MemberState) -> None:
-        """By letter."""
+        """`states` is keyed by node letter."""
         self.known = {letter * 32: member_of(letter * 32, state) for letter, state in states.items()}
         self.declared: list[str] = []
 
@@ -157,7 +157,7 @@ class World:
             await asyncio.gather(task, return_exceptions=True)
 
     async def rounds(self, count: int = 5) -> None:
-        """At least so many, by the shortest pause there is."""
+        """Sleep long enough for at least `count` coordinator rounds."""
         await asyncio.sleep(0.004 * count)
 
 
@@ -166,7 +166,7 @@ async def test_it_says_once_who_it_is_and_again_when_it_was_taken_for_gone(monke
     async with world.running():
         await world.rounds()
         assert world.actions.joins == 1
-        world.gossip.known[A] = member_of(A, incarnation=1_000_001)  # it has denied its death
+        world.gossip.known[A] = member_of(A, incarnation=1_000_001)  # the node refuted its death
         await world.rounds()
         assert world.actions.joins == 2
     assert not world.refused
@@ -222,7 +222,7 @@ async def test_it_connects_with_neighbours_as_soon_as_it_knows_where_they_are(mo
 
 async def test_a_record_says_where_a_node_is_until_gossip_has_heard_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeGossip(a=ALIVE, b=ALIVE), meta=descriptor_of(1, "abc"))
-    world.addresses[B] = NodeAddress("nb", "b:1")  # where gossip says
+    world.addresses[B] = NodeAddress("nb", "b:1")  # the address from gossip
     world.bind("abc")
     async with world.running():
         await world.rounds()
@@ -232,7 +232,7 @@ async def test_a_record_says_where_a_node_is_until_gossip_has_heard_of_it(monkey
 
 async def test_removals_are_reported_where_the_records_are_led(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeGossip(a=ALIVE, b=ALIVE, c=DEAD, d=LEFT), meta=descriptor_of(1, "a"))
-    world.bind("a", removed="bcde")  # gossip has never heard of e
+    world.bind("a", removed="bcde")  # e is unknown to gossip
     async with world.running():
         await world.rounds()
         assert world.gossip.declared == []
@@ -242,7 +242,7 @@ async def test_removals_are_reported_where_the_records_are_led(monkeypatch: pyte
 
 
 async def test_the_placement_service_hears_of_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Led here or not: it must know when to close."""
+    """The service runs whether or not this node is the meta leader, so that it knows when to stop the driver."""
     world = World(monkeypatch, FakeGossip(a=ALIVE), meta=descriptor_of(1, "a"))
     async with world.running():
         await world.rounds()

@@ -16,7 +16,7 @@ def test_a_transfer_to_a_node_that_has_just_crashed_does_not_block_writes():
         node = world.cluster.machines[leader].node
         transfer = asyncio.ensure_future(world.cluster.administer(leader, node.admin.transfer(2, dead)))
         await asyncio.sleep(0.05)
-        async with asyncio.timeout(0.3):  # of simulated time
+        async with asyncio.timeout(0.3):  # simulated seconds
             await world.kv.put(b"k", b"")
         assert await transfer != "done"
 

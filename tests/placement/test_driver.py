@@ -1,6 +1,6 @@
-"""The placement driver on shards that are values: what it waits for, what it asks leaders for, when a step is done.
+"""The placement driver: what it waits for, what it requests from leaders, and when a step is done.
 
-Method: `Leaders` is the cluster: it does what is asked, at once or not at all, and reports as nodes do.
+`Leaders` stands in for the cluster. It executes each request immediately or not at all, and reports as nodes do.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def service_of(placement_services: list[DriverRig], shards: list[str], nodes: st
 async def test_it_decides_nothing_before_all_have_reported(placement_services: list[DriverRig]) -> None:
     placement_service = service_of(placement_services, ["abc"] * 4, "abcd")
     driver = placement_service.driver
-    assert driver.hear(placement_service.leaders.report("a", full=False))  # who are you? tell all
+    assert driver.hear(placement_service.leaders.report("a", full=False))  # unknown node: needs a full report
     driver.hear(placement_service.leaders.report("a"))
     for _ in range(3):
         await placement_service.second(reports=False)
@@ -74,8 +74,10 @@ async def test_it_does_not_wait_for_ever_for_one_that_is_alive_and_silent(placem
 
 
 async def test_one_that_is_alive_and_silent_gets_nothing(placement_services: list[DriverRig]) -> None:
-    """Its reports are refused, say, since its clock is off. Nobody knows what it leads: it seems to be nothing, and it
-    would get one leadership after the other, none of which would be seen again."""
+    """A live node whose reports do not arrive, for example because of clock skew, receives nothing.
+
+    It appears to lead no shards, so the driver would keep transferring leaderships to it and lose track of each one.
+    """
     placement_service = service_of(placement_services, ["abc"] * 9, "abcd")
     placement_service.mute = "cd"
     await placement_service.seconds(int(WARM_UP_SECONDS) + 5)
@@ -97,7 +99,7 @@ async def test_one_that_is_alive_and_silent_gets_nothing(placement_services: lis
 
 @pytest.mark.parametrize("silent", [False, True])
 async def test_a_lost_node_is_replaced(placement_services: list[DriverRig], silent: bool) -> None:
-    """Whether the leaders' answers arrive or only their reports do."""
+    """Replacement works whether the driver sees the leaders' responses or only their reports."""
     placement_service = service_of(placement_services, ["abc", "bca"], "abcd")
     placement_service.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
     placement_service.leaders.silent = silent
@@ -184,8 +186,10 @@ async def test_a_drain_that_nobody_can_take_over_says_why(placement_services: li
 async def test_a_node_with_the_rest_of_a_shard_without_a_leader_is_not_called_empty(
     placement_services: list[DriverRig], dead: str
 ) -> None:
-    """Its other nodes were lost before this driver began, so no leader has ever reported the shard to it. Who takes the
-    node's disk away then, takes the last of the data."""
+    """The shard's other nodes were lost before this driver started, so no leader has ever reported it.
+
+    Removing this node's disk would destroy the last copy of the data.
+    """
     placement_service = service_of(placement_services, ["abc"], "abcd")
     placement_service.desired = DesiredState(draining={"c": "c"}, thresholds=Thresholds(dead_after_seconds=1))
     await placement_service.second()
@@ -209,7 +213,7 @@ async def test_refusals_are_tried_again_and_shown(placement_services: list[Drive
     (row,) = placement_service.driver.describe()
     assert (row["state"], row["error"], row["steps"][0]["done"]) == ("running", "no quorum", False)
     placement_service.leaders.refuse = None
-    await asyncio.sleep(0.6)  # the pause between attempts
+    await asyncio.sleep(0.6)  # the retry delay
     await placement_service.seconds(3)
     (row,) = placement_service.driver.describe()
     assert (row["state"], row["error"]) == ("done", "")
@@ -218,7 +222,7 @@ async def test_refusals_are_tried_again_and_shown(placement_services: list[Drive
 async def test_a_step_is_not_asked_for_again_on_other_replicas(
     placement_services: list[DriverRig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody removes a voter while a swap of another one waits: both together would leave two."""
+    """A voter is removed while a swap of another one is pending. Both changes together would leave two voters."""
     monkeypatch.setattr("kvstore.placement.driver.RETRY_SECONDS", 0.001)
     placement_service = service_of(placement_services, ["abc"], "abcd")
     placement_service.desired = DesiredState(draining={"c": "c"})
@@ -245,11 +249,11 @@ async def test_what_cannot_be_done_ends_at_once(placement_services: list[DriverR
     await placement_service.seconds(5)
     (row,) = placement_service.driver.describe()
     assert (row["kind"], row["state"], row["error"]) == ("split", "failed", "there is no key to split at")
-    assert placement_service.leaders.asked == ["/2"]  # and it rests
+    assert placement_service.leaders.asked == ["/2"]  # not retried during the cooldown
 
 
 async def test_a_load_that_no_cut_divides_is_looked_at_again_after_minutes(placement_services: list[DriverRig]) -> None:
-    """And not each second: that would be a walk through the shard's keys, and a row in the history, each time."""
+    """Retrying every second would cost a scan of the shard's keys and a history row each time."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     busy = msgspec.structs.replace(placement_service.leaders.shards[2], reads=Thresholds().split_load)
     placement_service.leaders.shards[2] = busy
@@ -265,7 +269,7 @@ async def test_a_load_that_no_cut_divides_is_looked_at_again_after_minutes(place
 
 
 async def test_a_refusal_that_comes_when_the_shard_is_over_harms_nobody(placement_services: list[DriverRig]) -> None:
-    """Another shard has taken it in, as was asked for, and the answer to a second request is that it can't be done."""
+    """The shard has been merged into another by the time the refusal of a pending request arrives."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     large = placement_service.leaders.shards[2] = msgspec.structs.replace(
         placement_service.leaders.shards[2], data_bytes=99 << 20
@@ -303,7 +307,7 @@ async def test_a_broken_invariant_is_reported_and_not_only_logged(placement_serv
 async def test_deciding_leaves_the_loop_most_of_its_time(
     placement_services: list[DriverRig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With thousands of shards it takes long, and each report of a step that is done would bring the next time."""
+    """With thousands of shards scheduling is slow, and every report of a completed step would trigger it again."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     seconds = [0.0]
     placement_service.driver = PlacementDriver(
@@ -354,16 +358,16 @@ async def test_old_reports_change_nothing(placement_services: list[DriverRig]) -
     driver = placement_service.driver
     driver.hear(old)
     assert driver.view.shards[2].leader == "b"
-    driver.hear(NodeReport("a", False, 1, 1, (), ((2, 1),)))  # a gave up what b leads
+    driver.hear(NodeReport("a", False, 1, 1, (), ((2, 1),)))  # a gave up a leadership that b now holds
     assert driver.view.shards[2].leader == "b"
-    driver.hear(NodeReport("b", False, 1, 1, (), ((2, 4),)))  # b leads again, in a later term
+    driver.hear(NodeReport("b", False, 1, 1, (), ((2, 4),)))  # stale: b leads again in a later term
     assert driver.view.shards[2].leader == "b"
     driver.hear(NodeReport("b", False, 1, 1, (), ((2, 5),)))
     assert driver.view.shards[2].leader is None
 
 
 async def test_a_new_driver_takes_over_for_how_long_a_node_is_down(placement_services: list[DriverRig]) -> None:
-    """By what gossip believes, and not from when it itself has looked first."""
+    """The downtime comes from gossip, and is not counted from the driver's first round."""
     placement_service = service_of(placement_services, ["abc"], "abcd")
     placement_service.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=60, rebalance=False))
     placement_service.dead.add("c")
@@ -380,7 +384,7 @@ async def test_the_next_driver_finishes_what_the_last_one_began(placement_servic
     first.desired = DesiredState(draining={"c": "c"}, thresholds=Thresholds(rebalance=False))
     await first.second()
     assert leaders.asked == ["+d"]
-    await first.driver.close()  # its node dies; the learner is there
+    await first.driver.close()  # the driver's node dies after the learner was added
     second = DriverRig(leaders, "abcd")
     placement_services.append(second)
     second.desired = first.desired
@@ -397,7 +401,7 @@ async def test_a_replica_is_taken_off_on_request(placement_services: list[Driver
     await placement_service.second()
     operator, _ = driver.take_off(2, "b", 0)
     assert operator > 0
-    assert driver.take_off(2, "b", operator) == (operator, None)  # asked again, whoever asks
+    assert driver.take_off(2, "b", operator) == (operator, None)  # a repeated request is idempotent
     with pytest.raises(Unavailable, match=f"operator {operator} .* is running on shard 2"):
         driver.take_off(2, "c", 0)
     await placement_service.seconds(4)
@@ -425,7 +429,7 @@ async def test_an_unrelated_operator_does_not_count_as_removing_a_replica(placem
 
 
 async def test_a_replica_can_just_go(placement_services: list[DriverRig]) -> None:
-    """Where more are there than are wanted, and where no other node could take it."""
+    """The driver needs no operator if the replica is surplus or no other node could take it."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     await placement_service.second()
     assert placement_service.driver.take_off(2, "a", 0) == (0, 1), "on this membership"

@@ -1,7 +1,7 @@
-"""The placement driver over simulated nodes: real Raft groups, reports and changes, on a clock that jumps.
+"""The placement driver on simulated nodes: real Raft groups, reports and membership changes, in simulated time.
 
-Method: one driver, recreated wherever the meta group is led next, so its death in the middle of an operator is part of
-every run. Writers go on all the time; what is acknowledged must be there at the end.
+The driver is recreated whenever the meta leader changes, which can interrupt an operator. Writers run throughout, and
+every acknowledged write must be readable at the end.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ RULES = Thresholds(dead_after_seconds=5, rest_seconds=2, receiving_max=4, sendin
 
 
 class Cluster:
-    """Fulfils `driver.Actions` at the shards' leaders, and does for the driver what nodes do."""
+    """Implements `driver.Actions` on the shards' leaders, and runs the driver and its reports as nodes would."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -99,7 +99,7 @@ class Cluster:
         except TimeoutError:
             raise Unavailable("not in time") from None
 
-    # -- what nodes do all the time
+    # -- background tasks
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -147,7 +147,7 @@ class Cluster:
             self.driver.hear(reporter.collect(now))
 
     async def write(self) -> None:
-        """What is acknowledged is kept in mind; refusals and time-outs are the writers' lot."""
+        """Write to every shard and record the acknowledged writes. Refusals and timeouts are expected."""
         number = 0
         while self.writing:
             for shard in SHARDS:
@@ -159,10 +159,10 @@ class Cluster:
                         self.acknowledged[shard, key] = key
             await asyncio.sleep(0.1)
 
-    # -- what is to be seen
+    # -- inspection
 
     def voters(self, shard: int) -> set[str]:
-        """By name; empty where it is not settled."""
+        """The voters' node names, or an empty set if the shard has no leader or its membership is changing."""
         try:
             _, replica = self.led(shard)
         except Unavailable:
@@ -187,7 +187,7 @@ class Cluster:
             assert found.value == value
 
     async def _read(self, shard: int, key: bytes) -> object:
-        """From whoever leads; it may be about to hand over."""
+        """Read from the current leader, retrying because leadership may be about to move."""
         async with asyncio.timeout(20):
             while True:
                 with contextlib.suppress(Unavailable):
@@ -264,8 +264,10 @@ async def test_a_drained_node_is_empty_and_a_dead_one_replaced() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_the_driver_dies_in_the_middle_again_and_again(seed: int) -> None:
-    """While a node is drained, the node that leads the meta group crashes and comes back, some times, at random
-    moments. In the end the drain is done and every shard has three voters."""
+    """During a drain, the meta leader's node crashes and restarts several times, at random moments.
+
+    The drain must still finish, and every shard must end with three voters.
+    """
 
     @simulated
     async def run() -> None:
@@ -294,7 +296,7 @@ def test_the_driver_dies_in_the_middle_again_and_again(seed: int) -> None:
 @pytest.mark.parametrize("spare", [0, 1])
 @simulated
 async def test_a_replica_that_was_stopped_alone_is_rebuilt(spare: int) -> None:
-    """Its node goes on. On another one, if there is one that has none of the shard; else in its old place."""
+    """Its node keeps running. The replica is rebuilt on a spare node if there is one, otherwise in place."""
     async with World(nodes=3, spare=spare, more=1) as world, running(world) as cluster:
         leader = await world.leader()
         await world.until(lambda: len(cluster.voters(SHARD)) == 3)
@@ -311,7 +313,7 @@ async def test_a_replica_that_was_stopped_alone_is_rebuilt(spare: int) -> None:
 
 @simulated
 async def test_a_newcomer_that_the_leader_cannot_reach_gives_way() -> None:
-    """Both are up, and report; only the way between them is cut."""
+    """Both nodes are up and report; only the link between them is cut."""
     async with World(nodes=3, spare=2) as world, running(world) as cluster:
         await world.until(lambda: len(cluster.voters(SHARD)) == 3)
         near = [world.nodes[name].node for name in "abc"]

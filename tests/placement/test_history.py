@@ -1,6 +1,6 @@
-"""What operators there were, over changes of the driver: written down in time, bounded, read by the next one.
+"""The operator history across driver changes: written promptly, bounded, and read by the next driver.
 
-Method: `driver`s on shards that are values (test_driver), which share the meta group's records, a dictionary.
+The drivers run against scripted leaders (fake_driver.py), and share a dictionary as the meta group's records.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.placement.views import view_of, with_shards
 
 
 class Meta:
-    """The part of a ShardState that is read."""
+    """A stub for the part of ShardState that the history reads."""
 
     def __init__(self, records: dict[bytes, bytes]) -> None:
         self.records = records
@@ -53,7 +53,7 @@ async def test_the_next_driver_reports_its_predecessors_operators() -> None:
     await first.seconds(8)
     (done, *_) = [row for row in first.driver.describe() if row["state"] == "done"]
     assert len(leaders.records) == len(first.driver.describe())
-    assert sum(leaders.batches) <= 2 * len(leaders.records)  # begun and ended, no more
+    assert sum(leaders.batches) <= 2 * len(leaders.records)  # at most one write at the start and one at the end
     await first.driver.close()
 
     second = PlacementDriver(leaders, now=50.0, first_id=2_000_001, history=read(leaders.records, 1_060_000))
@@ -87,7 +87,7 @@ def test_it_is_written_until_it_is_confirmed_and_then_only_when_it_has_ended() -
     book.note(one)
     again, ended = book.pending_writes(describe)
     assert [write.key for write in again] == [write.key for write in writes]  # in place
-    book.confirmed({7: State.RUNNING})  # of before
+    book.confirmed({7: State.RUNNING})  # a stale confirmation
     assert book.pending_writes(describe)[1] == ended
     book.confirmed(ended)
     assert book.pending_writes(describe) == ([], {})

@@ -1,6 +1,6 @@
-"""Neighbours that are small and idle become one shard; and nobody is merged who would be split, moved or missed again.
+"""Small, idle adjacent shards are merged, unless they changed recently or the result would soon be split again.
 
-Method: cluster views of a few nodes for the rules; clusters on paper for where it ends.
+Small cluster views test the rules, and model clusters (paper_cluster.py) test convergence.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RULES = Thresholds(merge_after_seconds=600)
 
 
 def neighbours(view: View, *voters: str, **fields: object) -> View:
-    """Shards 2, 3, ... one behind the other in keyspace 1, long as they are."""
+    """Add adjacent shards 2, 3, ... in keyspace 1, and advance the clock so that they are not new."""
     for number, nodes in enumerate(voters, 2):
         shard = ShardView(
             id=number, keyspace=1, version=1, conf=1, voters=tuple(nodes), leader=nodes[0], data_bytes=MIB,

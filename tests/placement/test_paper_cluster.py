@@ -1,4 +1,4 @@
-"""Clusters on paper: balance comes to rest, near to the least number of moves, and then moves nothing any more."""
+"""On model clusters, balancing converges in close to the minimum number of moves, and then moves nothing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_nodes_that_join_are_filled_with_few_moves(seed: int) -> None:
 
 @pytest.mark.slow
 def test_fifty_nodes_and_twenty_thousand_shards() -> None:
-    """Five nodes join, one dies for ever, one is drained, three lead all that is hot, two hundred shards grow."""
+    """Five nodes join, one is lost, one is drained, three lead all the hot shards, and 200 shards grow."""
     for result in scenarios(50, 20_000, seed=1, rules=structs.replace(RULES, regroup=False)):
         assert result.restless == 0, result
         assert result.replica_moves <= 1.05 * result.replica_least, result
@@ -79,8 +79,10 @@ def test_balance_never_worsens_the_spread() -> None:
 
 @pytest.mark.slow
 def test_load_that_varies_does_not_keep_leaders_moving() -> None:
-    """Every second each shard's load is another one, by a third up or down, and smoothed as reports are: after the
-    first minutes hardly anything moves."""
+    """After the first minutes, hardly any leader moves.
+
+    Each shard's load varies by up to a third every second, and is smoothed as in reports.
+    """
     rng = random.Random(2)
     cluster = uniform_cluster(6, 60, rng, zones=3)
     cluster.rest()

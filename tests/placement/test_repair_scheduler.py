@@ -1,4 +1,4 @@
-"""Repair, drain and spread as tables: from a view in one line to the steps that are wanted."""
+"""Table tests of repair, drain and spread: each row gives a view and the expected steps."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ from tests.placement.views import plans, steps_text, view_of, with_shards
     ("nodes", "shard", "expected"),
     [
         ({"nodes": "abc"}, "abc", ""),
-        ({"nodes": "a"}, "a", ""),  # nowhere to go
+        ({"nodes": "a"}, "a", ""),  # no other node
         ({"nodes": "abc"}, "a", "+b ^b"),
         ({"nodes": "abcd", "down": "b"}, "a", "+c ^c"),
-        ({"nodes": "abcd", "down": "c"}, "abc", ""),  # down is not lost
+        ({"nodes": "abcd", "down": "c"}, "abc", ""),  # down, but not yet lost
         ({"nodes": "abcd", "lost": "c"}, "abc", "+d ~d-c"),
         ({"nodes": "abcde", "lost": "c", "full": "d"}, "abc", "+e ~e-c"),
         ({"nodes": "abcde", "lost": "c", "draining": "d"}, "abc", "+e ~e-c"),
-        ({"nodes": "abc", "lost": "c"}, "abc", ""),  # nobody can take over: it may come back
+        ({"nodes": "abc", "lost": "c"}, "abc", ""),  # no replacement, and c may come back
         ({"nodes": "abcd", "removed": "c"}, "abc", "+d ~d-c"),
-        ({"nodes": "abc", "removed": "c"}, "abc", "-c"),  # no successor: 2 of 2 is better than 2 of 3
+        ({"nodes": "abc", "removed": "c"}, "abc", "-c"),  # no replacement: 2 of 2 is better than 2 of 3
         ({"nodes": "abcd", "removed": "d"}, "abc", ""),
-        ({"nodes": "abcd", "removed": "c", "down": "d"}, "abc", ""),  # d may come back and take over
+        ({"nodes": "abcd", "removed": "c", "down": "d"}, "abc", ""),  # d may come back and replace c
         ({"nodes": "abcd"}, "abcd", "-d"),
         ({"nodes": "abcd", "lost": "b"}, "abcd", "-b"),
-        ({"nodes": "abcd", "draining": "a"}, "abcd", ">b -a"),  # a leader hands over first
-        ({"nodes": "ab", "draining": "b"}, "ab", "-b"),  # the only way down to one node
+        ({"nodes": "abcd", "draining": "a"}, "abcd", ">b -a"),  # leadership is transferred first
+        ({"nodes": "ab", "draining": "b"}, "ab", "-b"),  # the only way to shrink to one node
         ({"nodes": "ab", "draining": "a"}, "ab", ">b -a"),
         ({"nodes": "abc", "draining": "c"}, "abc", ""),  # two tolerate fewer losses than three
         ({"nodes": "abc", "draining": "c", "removed": "a"}, "bc", "-c"),
         ({"nodes": "abcd", "zones": "xyzy"}, "abcd", "-d"),
         ({"nodes": "abcd", "lost": "bc"}, "abc", ""),  # no quorum: nothing can be done
-        ({"nodes": "abcdef", "lost": "c", "zones": "xyzxyz"}, "abc", "+f ~f-c"),  # the zone of the lost one
-        ({"nodes": "abcde", "lost": "c", "zones": "xyzxy"}, "abc", "+d ~d-c"),  # no choice: better than nothing
+        ({"nodes": "abcdef", "lost": "c", "zones": "xyzxyz"}, "abc", "+f ~f-c"),  # f is in the lost node's zone
+        ({"nodes": "abcde", "lost": "c", "zones": "xyzxy"}, "abc", "+d ~d-c"),  # a shared zone beats no replica
     ],
 )
 def test_repair(nodes: dict[str, Any], shard: str, expected: str) -> None:
@@ -52,11 +52,11 @@ def test_repair(nodes: dict[str, Any], shard: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("nodes", "factor", "silent", "stopped", "expected"),
     [
-        ("abcd", 3, "b", "", "+d ~d-b"),  # its node is up, and it does not answer
-        ("abc", 3, "b", "", ""),  # it may only be cut off from a, and could elect c if a died
+        ("abcd", 3, "b", "", "+d ~d-b"),  # b's node is up, but the replica does not respond
+        ("abc", 3, "b", "", ""),  # b may only be cut off from a, and could elect c if a died
         ("abc", 3, "b", "b", "-b"),  # to be recreated there
         ("abc", 3, "bc", "b", ""),  # no quorum
-        ("abc", 2, "b", "", "-b"),  # to take c away would leave one of two
+        ("abc", 2, "b", "", "-b"),  # removing c would leave one working voter of two
         ("abc", 2, "", "", "-c"),
     ],
 )
@@ -77,12 +77,12 @@ def test_a_voter_that_gets_a_snapshot_counts_for_nothing_yet() -> None:
 @pytest.mark.parametrize(
     ("nodes", "voters", "learner", "expected"),
     [
-        ({"nodes": "abc"}, "ab", "c", "^c"),  # finish what broke off
+        ({"nodes": "abc"}, "ab", "c", "^c"),  # finish the interrupted addition
         ({"nodes": "abcd"}, "abc", "d", "-d"),  # not needed
         ({"nodes": "abcd", "lost": "c"}, "abc", "d", "~d-c"),
         ({"nodes": "abcd", "draining": "a"}, "abc", "d", ">b ~d-a"),
         ({"nodes": "abcd", "draining": "a", "lost": "c"}, "abc", "d", "~d-c"),
-        ({"nodes": "abc", "draining": "a"}, "a", "b", "^b"),  # nobody else could lead before
+        ({"nodes": "abc", "draining": "a"}, "a", "b", "^b"),  # b must be a voter before it can lead
         ({"nodes": "abcd", "down": "d"}, "ab", "d", "-d"),
         ({"nodes": "abcd", "removed": "d"}, "ab", "d", "-d"),
         ({"nodes": "abcd", "draining": "d"}, "ab", "d", "-d"),
@@ -111,10 +111,10 @@ def test_a_manually_added_learner_has_time_for_a_large_snapshot(seconds: int, ex
         ({"nodes": "abcde"}, "abc", "+d ^d"),
         ({"nodes": "abcdef"}, "abcde", ""),
         ({"nodes": "abcdef", "lost": "e"}, "abcde", "+f ~f-e"),
-        ({"nodes": "abcde", "lost": "e"}, "abcde", ""),  # nobody can take over, and of four no more can be lost
-        ({"nodes": "abcde", "lost": "de"}, "abcd", "-d"),  # without it one of three can be lost, with it none of four
-        ({"nodes": "abcde", "lost": "de"}, "abcde", "-d"),  # and then the other
-        ({"nodes": "abcde", "draining": "e"}, "abcde", "-e"),  # five are not to be had any more
+        ({"nodes": "abcde", "lost": "e"}, "abcde", ""),  # no replacement, and four would tolerate no more losses
+        ({"nodes": "abcde", "lost": "de"}, "abcd", "-d"),  # three voters tolerate the loss of e; these four do not
+        ({"nodes": "abcde", "lost": "de"}, "abcde", "-d"),  # e is removed next
+        ({"nodes": "abcde", "draining": "e"}, "abcde", "-e"),  # five voters are no longer possible
         ({"nodes": "abcd", "draining": ""}, "abcd", "-d"),
         ({"nodes": "abcd", "removed": "c"}, "abc", "+d ~d-c"),
         ({"nodes": "ab"}, "a", "+b ^b"),
@@ -122,7 +122,7 @@ def test_a_manually_added_learner_has_time_for_a_large_snapshot(seconds: int, ex
     ],
 )
 def test_meta_group(nodes: dict[str, Any], voters: str, expected: str) -> None:
-    """Up to five voters, odd, replaced when one dies or is drained. One plan at a time for one shard."""
+    """The meta group has an odd number of voters, at most five, and replaces lost or drained ones a plan at a time."""
     view = with_shards(view_of(**nodes), voters, first=1)
     assert " ".join(map(steps_text, plans(view, repair))) == expected
 
@@ -136,8 +136,8 @@ def test_the_worst_shard_comes_first() -> None:
 @pytest.mark.parametrize(
     ("limits", "expected"),
     [
-        ({"receiving_max": 2, "sending_max": 50}, 2),  # one node receives all
-        ({"receiving_max": 50, "sending_max": 3}, 3),  # one node leads, and sends, all
+        ({"receiving_max": 2, "sending_max": 50}, 2),  # one node receives all the replicas
+        ({"receiving_max": 50, "sending_max": 3}, 3),  # one node leads all shards, so it sends all snapshots
         ({"receiving_max": 50, "sending_max": 50, "operators_max": 4}, 4),
         ({"receiving_max": 50, "sending_max": 50}, 10),
     ],
@@ -162,20 +162,20 @@ def test_factor_of_a_keyspace() -> None:
     ("nodes", "voters", "expected"),
     [
         ({"nodes": "abcd", "draining": "c"}, "abc", ["+d ~d-c"]),
-        ({"nodes": "abcd", "draining": "a"}, "abc", [">b"]),  # the leadership first, the replica in the next plan
+        ({"nodes": "abcd", "draining": "a"}, "abc", [">b"]),  # the replica moves in the next plan
         ({"nodes": "abc", "draining": "a"}, "abc", [">b"]),
         ({"nodes": "abc", "draining": "c"}, "abc", []),
         ({"nodes": "ab", "draining": "a"}, "a", [">b"]),
         ({"nodes": "abcd", "draining": "c", "down": "c"}, "abc", ["+d ~d-c"]),
         ({"nodes": "abcd", "draining": "c", "full": "d"}, "abc", []),
-        ({"nodes": "abcdef", "draining": "a", "down": "cde"}, "abcde", []),  # no quorum: nobody can take over
+        ({"nodes": "abcdef", "draining": "a", "down": "cde"}, "abcde", []),  # no quorum, so no transfer
     ],
 )
 def test_drain(nodes: dict[str, Any], voters: str, expected: list[str]) -> None:
     rules = Thresholds(replication_factor=len(voters))
     view = with_shards(view_of(**nodes, rules=rules), voters)
     if voters == "a":
-        expected = ["+b ^b >b -a"]  # nobody else can lead before the newcomer
+        expected = ["+b ^b >b -a"]  # no other voter can lead until b is promoted
     assert list(map(steps_text, plans(view, drain))) == expected
 
 
@@ -208,7 +208,7 @@ def test_what_is_blocked_is_left_out_of_what_a_drain_can_move() -> None:
     [
         ({"nodes": "abcd", "zones": "xyzz"}, "abc", ""),
         ({"nodes": "abcd", "zones": "xyyz"}, "abc", "+d ~d-b"),
-        ({"nodes": "abcd", "zones": "yyxz"}, "abc", "+d ~d-b"),  # rather a follower than the leader
+        ({"nodes": "abcd", "zones": "yyxz"}, "abc", "+d ~d-b"),  # move a follower rather than the leader
         ({"nodes": "abc", "zones": "xyy"}, "abc", ""),  # no choice
         ({"nodes": "abcd", "hosts": "hhij"}, "abc", "+d ~d-b"),
         ({"nodes": "abcd", "zones": "xyyz", "down": "d"}, "abc", ""),

@@ -1,7 +1,7 @@
-"""Replicas that were removed while they were away, and whom no member can tell it.
+"""A replica that missed its own removal is collected even if no member can notify it; one that is only cut off stays.
 
-Goal: such a replica goes, and one that is only cut off stays. Method: `gone` as a table, the watch on replicas that are
-values, and simulated nodes of which one is cut off from all peers and reaches the placement driver alone.
+Tests `gone` with a table and the collector with stub replicas. With simulated nodes, one node is cut off from all its
+peers and can reach only the placement driver.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def test_whose_shard_is_over_is_gone() -> None:
 
 @dataclass
 class Fake:
-    """What is looked at of a Replica."""
+    """A stub with the fields of Replica that the collector reads."""
 
     hears: bool = False
     asleep: bool = False
@@ -86,7 +86,10 @@ def test_who_is_not_named(replica: Fake) -> None:
 
 @pytest.mark.parametrize("replica", [Fake(failed="broken"), Fake(failed="broken", hears=True, asleep=True)])
 def test_one_that_was_stopped_is_named_and_goes_once_it_was_removed(replica: Fake) -> None:
-    """It hears nobody, whatever it heard last: a node kept one that had been replaced elsewhere, and its range."""
+    """A stopped replica counts as leaderless, whatever its last state.
+
+    Otherwise its node would keep the replica and its range after it was replaced elsewhere.
+    """
     watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     reported = [watch.look(float(now)) for now in range(0, int(LEADERLESS_SECONDS) + 5, 5)]
     assert not any(reported[:-1])
@@ -110,16 +113,22 @@ def test_one_without_a_state_is_named_and_goes_where_its_shard_is_led_without_it
 
 @pytest.mark.parametrize(("replica", "seconds"), [(Fake(barred=True), 15), (Fake(barred=True, state=None), 300)])
 def test_one_that_has_lost_log_records_is_named_soon(replica: Fake, seconds: int) -> None:
-    """It never asks for votes, so no member tells it; meanwhile the child of a split that it has lost was not made
-    here, and its shard had a replica too few for five minutes."""
+    """Such a replica never requests votes, so no member notifies it of its removal.
+
+    While it remains, the child of a split that it lost cannot be created on this node. With the normal delay, that
+    shard would be one replica short for five minutes.
+    """
     watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     assert next(now for now in range(0, 1_000, 5) if watch.look(float(now))) == seconds
 
 
 @simulated
 async def test_one_whose_peers_are_gone_is_named_soon() -> None:
-    """It was removed while it was down, and its shard taken in by a neighbour right after: whomever it asked for a vote
-    said that nobody was there, and it kept its range here for five minutes."""
+    """The replica was removed while it was down, and its shard was then merged into an adjacent one.
+
+    Every peer that it asks for a vote replies that it has no such replica. With the normal delay, it would keep its
+    range on this node for five minutes.
+    """
     async with World() as world:
         leader = await world.leader()
         away = world.others(leader)[0]
@@ -140,9 +149,9 @@ def test_who_is_named_and_when() -> None:
     replica.hears = True
     assert watch.look(600.0) == ()
     replica.hears = False
-    assert watch.look(700.0) == ()  # from here on it is counted again
+    assert watch.look(700.0) == ()  # the timer restarts here
     assert watch.look(699.0 + LEADERLESS_SECONDS) == ()
-    replica.replica_id = 4  # another one, of whom nothing is known yet
+    replica.replica_id = 4  # a different replica, so the timer restarts
     assert watch.look(705.0 + LEADERLESS_SECONDS) == ()
 
 
@@ -161,7 +170,7 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
         placement_services: dict[str, PlacementService] = {}
 
         class Way:
-            """Of reports: over HTTP, which the cut of the peers' connections leaves alone."""
+            """Delivers reports directly: they use HTTP, which cutting the peer connections does not affect."""
 
             async def send(self, report: str) -> Answer:
                 return placement_services[driver_node.name].on_report(unpack_node(report))
@@ -188,7 +197,7 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
         assert not away.host.core.replicas[SHARD].removed
         await world.until(lambda: SHARD not in away.host.core.replicas, seconds=60.0)
         assert away.host.core.tombstones[SHARD]
-        kept = away.host.core.replicas[META_SHARD]  # it is cut off just as long
+        kept = away.host.core.replicas[META_SHARD]  # cut off for just as long, but not removed
         assert kept.failed or not kept.raw.hears_leader
         await asyncio.sleep(20.0)
         assert away.host.core.replicas[META_SHARD] is kept

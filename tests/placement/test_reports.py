@@ -71,7 +71,7 @@ async def test_members_that_do_not_answer_are_reported_until_they_do() -> None:
         reported = reporter(leader)
         reported.collect(1.0)
         other = world.others(leader)[0]
-        other.replica.fail("a test")  # its node is up, and answers for other shards
+        other.replica.fail("a test")  # its node stays up and responds for other shards
 
         def news() -> tuple[str, ...] | None:
             found = [one.silent for one in reported.collect(asyncio.get_running_loop().time()).led]
@@ -99,7 +99,7 @@ async def test_replicas_without_a_leader_are_reported_by_their_nodes() -> None:
 @pytest.mark.medium
 @simulated
 async def test_sizes_and_loads() -> None:
-    """In a steady state it is the rate; when nothing is asked any more, it fades to nothing."""
+    """The reported load converges to the request rate, and decays to zero when requests stop."""
     async with World() as world:
         leader = await world.leader()
         reported = reporter(leader)
@@ -112,9 +112,9 @@ async def test_sizes_and_loads() -> None:
                 await leader.get(b"k")
             report = reported.collect(float(second))
             if second == 1:
-                assert len(report.led) == 1  # it is not idle any more
+                assert len(report.led) == 1  # the shard is no longer idle
             elif second == 2:
-                assert report.led == ()  # less than is worth a report
+                assert report.led == ()  # the change is too small to report
         reported.forget()
         (shard,) = [one for one in reported.collect(101.0).led if one.descriptor.id == SHARD]
         assert shard.writes == pytest.approx(10, abs=2)
@@ -154,14 +154,14 @@ async def test_the_load_shown_to_users_is_the_current_one() -> None:
 
 @simulated
 async def test_a_swap_is_one_joint_change() -> None:
-    """The number of voters is never another one, and the group serves all the time."""
+    """The number of voters never changes during the swap, and the group still accepts writes afterwards."""
     async with World(nodes=3, spare=1) as world:
         leader = await world.leader()
         spare = world.nodes["d"]
         gone = world.others(leader)[0]
         change = ReplicaChange(leader.host, SHARD, timeout_seconds=10)
         await change.add_learner(spare.node)
-        await change.add_learner(spare.node)  # again: nothing
+        await change.add_learner(spare.node)  # idempotent
         sizes: set[tuple[int, int]] = set()
 
         async def watch() -> None:
@@ -174,7 +174,7 @@ async def test_a_swap_is_one_joint_change() -> None:
         await change.promote(spare.node, other=gone.node)
         watcher.cancel()
         assert sizes <= {(3, 0), (3, 3)}
-        await change.promote(spare.node, other=gone.node)  # again: nothing
+        await change.promote(spare.node, other=gone.node)  # idempotent
         state = leader.replica.state
         assert state is not None
         assert {place.node for place in state.descriptor.replicas} == {
@@ -185,8 +185,10 @@ async def test_a_swap_is_one_joint_change() -> None:
 
 @simulated
 async def test_of_two_swaps_that_wait_for_one_learner_the_second_is_refused() -> None:
-    """An operator was cancelled, or its driver has changed, while its request waits at the leader: the next operator's
-    was decided about the same three voters, and both together would take two of them away."""
+    """An operator is cancelled, or its driver replaced, while its request waits at the leader.
+
+    The next operator is planned against the same three voters, and both swaps together would remove two of them.
+    """
     async with World(nodes=3, spare=1) as world:
         leader, spare, conf = await _with_a_learner_that_is_down(world)
         one, other, _ = world.others(leader)
@@ -206,7 +208,7 @@ async def test_of_two_swaps_that_wait_for_one_learner_the_second_is_refused() ->
 
 @simulated
 async def test_a_swap_that_waits_for_its_learner_is_over_when_another_voter_is_removed() -> None:
-    """It was decided about three voters, and would leave two."""
+    """The swap was planned against three voters, and would now leave two."""
     async with World(nodes=3, spare=1) as world:
         leader, spare, conf = await _with_a_learner_that_is_down(world)
         one, other, _ = world.others(leader)
@@ -230,7 +232,7 @@ async def test_an_addition_ends_when_its_learner_is_taken_away() -> None:
 
 
 async def _with_a_learner_that_is_down(world: World) -> tuple[SimNode, SimNode, int]:
-    """(leader, learner, `conf`); the learner has to catch up before it can be promoted."""
+    """Return (leader, learner, `conf`). The learner must catch up before it can be promoted."""
     leader, spare = await world.leader(), world.nodes["d"]
     await ReplicaChange(leader.host, SHARD, timeout_seconds=10).add_learner(spare.node)
     await world.leave_behind(spare, leader)

@@ -1,7 +1,7 @@
-"""Scatter as small views: what it parts, what holds it back, and that balance does not undo it.
+"""Scatter spreads a group of shards evenly over the nodes, regardless of other shards, and balancing does not undo it.
 
-Goal: the shards of a group end evenly on all nodes, whatever the others do. Method: shards that are values, carried out
-at once (`settle`), and the driver on shards that are values.
+Also covers what delays a scatter. Uses small views whose plans are applied immediately (`settle`), and the driver with
+scripted leaders.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def apart(found: Counter[str], nodes: str) -> int:
     ],
 )
 def test_fresh_splits_are_parted(nodes: dict[str, Any], shards: list[str], served: str) -> None:
-    """While other shards keep the totals even, so that balance has nothing to do."""
+    """Shards that start on the same three nodes end with replicas and leaders spread evenly over the serving nodes."""
     view = with_shards(view_of(**nodes, rules=WIDE), *shards)
     group = tuple(view.shards)
     view.scatter(group)
@@ -60,11 +60,11 @@ def test_fresh_splits_are_parted(nodes: dict[str, Any], shards: list[str], serve
     zones = {one.id: one.zone or one.id for one in view.nodes.values()}
     assert all(len({zones[node] for node in view.shards[shard].voters}) == 3 for shard in group)
     view.scatter(group)
-    assert plans(view, scatter) == []  # asked again
+    assert plans(view, scatter) == []  # a repeated request moves nothing
 
 
 def test_only_the_group_counts_and_balance_moves_others_for_it() -> None:
-    """def are full of other shards: the totals are even before, and again afterwards, with other shards on abc."""
+    """Nodes d, e, f hold other shards, so the totals start even. Balancing restores that by moving those to a, b, c."""
     view = with_shards(view_of("abcdef", rules=WIDE), *["abc", "bca", "cab"] * 4)
     group = tuple(view.shards)
     with_shards(view, *["def", "efd", "fde"] * 4, first=100)
@@ -78,7 +78,7 @@ def test_only_the_group_counts_and_balance_moves_others_for_it() -> None:
     assert apart(Counter({node: len(view.replicas[node]) for node in "abcdef"}), "abcdef") <= 2
     assert apart(counts(view, group)[0], "abcdef") <= 1
     view.now += KEPT_SECONDS + 1
-    assert plans(view, balance_replicas) == []  # nor later
+    assert plans(view, balance_replicas) == []  # still balanced after the group's protection expires
 
 
 def test_limits_hold_and_the_rest_follows() -> None:
@@ -99,7 +99,7 @@ def test_it_ends_when_nothing_was_to_be_done_for_a_while() -> None:
     begun = plans(view, scatter)
     view.now += SCATTER_SECONDS + 1
     view.end_scatters()
-    assert group in view.scattering  # something runs for it
+    assert group in view.scattering  # its operators are still running
     for plan in begun:
         view.end(plan.shard)
     view.now += SCATTER_SECONDS + 1

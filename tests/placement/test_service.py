@@ -1,6 +1,6 @@
-"""Where and when the placement driver runs: simulated nodes, of which one leads the meta group.
+"""Where and when the placement driver runs, on simulated nodes of which one leads the meta group.
 
-Method: the gossip, the records and the way of reports are values; the hosts and their groups are real.
+Gossip, the records and report delivery are stubs; the hosts and their groups are real.
 """
 
 from __future__ import annotations

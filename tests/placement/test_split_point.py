@@ -33,7 +33,7 @@ def total(sizes: dict[bytes, int]) -> int:
 
 
 def best_distance(sizes: dict[bytes, int]) -> int:
-    """How far from the middle the nearest legal cut with keys on both sides is."""
+    """The distance from the middle to the nearest legal split point with keys on both sides."""
     half = total(sizes) // 2
     keys = sorted(sizes)
     distances = []
@@ -92,14 +92,14 @@ async def test_large_group_at_either_end() -> None:
 
 
 def asked(rng: random.Random, busy: list[bytes], part: float, count: int = 256) -> list[bytes]:
-    """Keys of a shard of 1,000: `part` of the operations are on the busy ones."""
+    """Sample requested keys from a shard of 1,000. The fraction `part` of the requests goes to the `busy` keys."""
     return [rng.choice(busy) if rng.random() < part else b"k%03d" % rng.randrange(1_000) for _ in range(count)]
 
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("first", [0, 500, 950])
 def test_a_hot_range_is_cut_in_its_own_middle(seed: int, first: int) -> None:
-    """Nine tenths of the load in a twentieth of the keys."""
+    """90% of the load is on 5% of the keys."""
     rng = random.Random(seed)
     busy = [b"k%03d" % number for number in range(first, first + 50)]
     cut = find_balance(asked(rng, busy, 0.9), descriptor())
@@ -130,13 +130,13 @@ def test_a_hot_key_that_leaves_enough_is_set_apart() -> None:
 
 
 def test_keys_written_in_ascending_order_are_no_reason_to_split() -> None:
-    """The left half would never be asked for again."""
+    """The left half would receive no further requests."""
     with pytest.raises(Invalid, match="moves through"):
         find_balance([b"k%06d" % number for number in range(256)], descriptor())
 
 
 def test_a_load_is_not_divided_before_enough_is_known_of_it() -> None:
-    """Nor by keys that were in the shard before its last split."""
+    """Sampled keys that left the shard in its last split do not count."""
     mine = asked(random.Random(1), [b"k1"], 0.0)
     with pytest.raises(Unavailable):
         find_balance(mine[: SAMPLE_KEYS_MIN - 1], descriptor())

@@ -1,4 +1,4 @@
-"""The view's indexes against a naive count after random changes; shares and crowding against small truths."""
+"""Checks the view's indexes against a naive count after random changes, and shares and crowding on small cases."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.placement.views import view_of, with_shards
 
 
 def naive(view: View) -> dict[str, object]:
-    """What the indexes should hold, counted from nothing."""
+    """The expected contents of the indexes, computed from scratch."""
     replicas: dict[str, set[int]] = {}
     leaders: dict[str, set[int]] = {}
     data: Counter[str] = Counter()
@@ -98,7 +98,7 @@ def test_a_running_plan_counts_as_done() -> None:
     view.begin(replaced(view, view.shards[2], away="a", to="d", kind=Kind.DRAIN, reason=""))
     assert (len(view.replicas["a"]), len(view.replicas["d"])) == (0, 1)
     assert (view.receiving["d"], view.sending["a"], view.data_bytes["d"]) == (1, 1, 7)
-    assert view.load["a"] == 0  # another one leads by then
+    assert view.load["a"] == 0  # the plan moves the leadership off a
     assert view.load["b"] + view.load["c"] == 5
 
 
@@ -120,7 +120,7 @@ def test_from_a_descriptor() -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_least_crowding_is_the_least_of_all_choices(seed: int) -> None:
-    """Zones count first; among the choices with the fewest pairs in a zone, the greedy one has few on a host."""
+    """Zones take priority. Among the choices with the fewest same-zone pairs, same-host pairs are minimised."""
     rng = random.Random(seed)
     places = [(rng.choice("xyz"), rng.choice("hijk")) for _ in range(rng.randint(1, 7))]
     places = [(zone, zone + host) for zone, host in places]  # a host is in one zone
@@ -174,7 +174,7 @@ def test_spread_is_kept() -> None:
 
 
 def test_spread_is_kept_as_all_pairs_say() -> None:
-    """Only the pairs that the move changes are counted."""
+    """`keeps_spread` counts only the pairs that the move changes, and must agree with a count of all pairs."""
     rng = random.Random(4)
     for _ in range(300):
         zones, hosts = "".join(rng.choices("xy ", k=7)), "".join(rng.choices("pqr", k=7))
@@ -186,7 +186,7 @@ def test_spread_is_kept_as_all_pairs_say() -> None:
 
 
 def test_a_zone_that_goes_at_once_is_looked_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each look goes through all shards: with thousands of them, and a dozen nodes, that was seconds."""
+    """Each check visits every shard. Repeating it for a dozen nodes would take seconds with thousands of shards."""
     view = with_shards(view_of("abcdef", zones="xxxyyy"), "abd", "bce")
     looks: list[int] = []
     check = view._check

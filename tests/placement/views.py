@@ -33,7 +33,7 @@ def view_of(
     rules: Thresholds = DEFAULTS,
     factors: dict[int, int] | None = None,
 ) -> View:
-    """zones, hosts: a letter for each node. down: for a moment; lost: for longer than dead-after."""
+    """`zones`, `hosts`: one letter per node. `down`: down for a second. `lost`: down for `dead_after_seconds`."""
     view = View(rules, factors)
     view.now = 10_000.0
     for number, node in enumerate(nodes):
@@ -74,7 +74,7 @@ def steps_text(plan: Plan | None) -> str:
 
 
 def plans(view: View, scheduler: object) -> list[Plan]:
-    """All that the scheduler wants, each begun before the next is asked for."""
+    """Collect the scheduler's plans, starting each before requesting the next."""
     found = []
     for plan in scheduler(view):  # type: ignore[operator]
         view.begin(plan)
@@ -83,7 +83,7 @@ def plans(view: View, scheduler: object) -> list[Plan]:
 
 
 def settle(view: View, scheduler: object) -> list[Plan]:
-    """All that the scheduler wants, carried out, again and again until it wants nothing more."""
+    """Run the scheduler and apply its plans until it produces no more."""
     done: list[Plan] = []
     while found := plans(view, scheduler):
         done += found

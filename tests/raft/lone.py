@@ -27,12 +27,12 @@ CONFIG = {field.name for field in fields(Config)}
 
 
 def entries_of(terms: Sequence[int], *, first: int = 1) -> list[Entry]:
-    """Entries with these terms, one after the other."""
+    """Consecutive entries with these terms."""
     return [Entry(term, index, EntryKind.NORMAL, b"%d/%d" % (index, term)) for index, term in enumerate(terms, first)]
 
 
 class Lone:
-    """Replica 1 of a group. Its disk is done with everything at the end of each call, unless `slow_disk`."""
+    """Replica 1 of a group. Its writes complete before each call returns, unless `slow_disk` is set."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Lone:
     # -- input
 
     def step(self, kind: MessageType, from_id: int = 2, *, term: int | None = None, **rest: Any) -> list[Message]:
-        """One message to it; what it sends in return. `term`: default is its own."""
+        """Deliver one message and return the messages sent in response. `term` defaults to the replica's own."""
         message = Message(kind, to_id=1, from_id=from_id, term=self.node.term if term is None else term, **rest)
         self.node.step(message)
         return self.drain()
@@ -82,7 +82,7 @@ class Lone:
     def append(
         self, terms: Sequence[int], *, index: int, log_term: int, commit: int = 0, term: int | None = None
     ) -> list[Message]:
-        """Entries of these terms from leader 2."""
+        """Deliver an append from leader 2 with entries of these terms."""
         entries = tuple(entries_of(terms, first=index + 1))
         return self.step(MessageType.APPEND, term=term, index=index, log_term=log_term, entries=entries, commit=commit)
 
@@ -103,7 +103,7 @@ class Lone:
         return sent
 
     def finish_writes(self, count: int | None = None) -> list[Message]:
-        """The oldest writes are durable: what leaves now."""
+        """Make the oldest `count` writes (default: all) durable and return the messages that waited for them."""
         sent: list[Message] = []
         for ready in self.writes[:count]:
             if ready.snapshot is not None:
@@ -124,14 +124,14 @@ class Lone:
             self.committed.append(entry)
             self.node.applied_to(entry.index)
 
-    # -- short cuts
+    # -- shortcuts
 
     def become_candidate(self) -> list[Message]:
         assert self.node.campaign_without_prevote()
         return self.drain()
 
     def become_leader(self) -> list[Message]:
-        """By the votes of everybody; what it sends as a leader."""
+        """Win an election and return the messages sent on becoming leader."""
         self.become_candidate()
         sent: list[Message] = []
         for voter in self.node.conf_state.voters:
@@ -141,11 +141,11 @@ class Lone:
         return sent
 
     def acknowledge(self, from_id: int, index: int | None = None) -> list[Message]:
-        """A peer has everything up to `index`; default: all there is."""
+        """Deliver a peer's acknowledgement of the log up to `index` (default: the last index)."""
         return self.step(MessageType.APPEND_REPLY, from_id, index=self.node.last_index if index is None else index)
 
     def lead_with_commit(self) -> None:
-        """Leader whose no-op is committed and which has all peers replicating."""
+        """Become leader, with the no-op committed and all peers replicating."""
         self.become_leader()
         for member in (*self.node.conf_state.voters, *self.node.conf_state.learners):
             if member != 1:
@@ -153,7 +153,7 @@ class Lone:
         assert self.node.commit == self.node.last_index
 
     def terms(self) -> list[int]:
-        """Of the entries in the log, durable or not; the log must not be compacted."""
+        """The terms of all log entries, durable or not. The log must not be compacted."""
         log = self.node._core.log
         return [log.term(index) for index in range(1, log.last_index + 1)]
 

@@ -89,7 +89,7 @@ def test_a_member_keeps_its_progress_until_it_is_removed() -> None:
 
 
 def _reference_change(conf: ConfState, change: ConfChange) -> ConfState | None:
-    """The same by roles: each member has one in the incoming half and one in the outgoing half. None = refused."""
+    """Reference implementation: a member has one role in each half of the configuration. Returns None if refused."""
     old = dict.fromkeys(conf.voters_outgoing, "voter")
     new = dict.fromkeys(conf.voters, "voter") | dict.fromkeys(conf.learners, "learner")
     new |= dict.fromkeys(conf.learners_next, "learner")
@@ -136,7 +136,7 @@ def _random_change(rng: random.Random) -> ConfChange:
 
 
 def test_against_second_implementation() -> None:
-    """Long random walks through memberships; every step agrees, refusals too."""
+    """On long random sequences of changes, both implementations give the same results and refusals."""
     applied = joint = 0
     for seed in range(40):
         rng = random.Random(seed)
@@ -168,7 +168,7 @@ def _quorums(conf: ConfState) -> list[set[int]]:
 
 
 def test_a_step_never_leaves_room_for_two_majorities() -> None:
-    """Every quorum before a change meets every quorum after it (paper, 6; thesis, 4.1 and 4.3)."""
+    """Every quorum before a change intersects every quorum after it (paper, 6; thesis, 4.1 and 4.3)."""
     rng = random.Random(7)
     conf = ConfState(voters=(1, 2, 3))
     steps = 0
@@ -192,7 +192,7 @@ def test_bytes_round_trip(seed: int) -> None:
 
 
 def test_bytes_are_fixed() -> None:
-    """Logs on disk hold them: this may not change without a new format number."""
+    """The encoding is stored in logs on disk, so changing it requires a new format version."""
     change = ConfChange(
         (ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 258), ConfChangeSingle(ConfChangeKind.REMOVE, 3)),
         ConfTransition.JOINT_EXPLICIT,

@@ -46,7 +46,7 @@ def test_a_removed_replica_gets_no_read_index():
 
 
 def test_a_damaged_replica_says_so() -> None:
-    """In every answer to a heartbeat and with every read, until it is whole: one of them could get lost."""
+    """Every heartbeat response and read request reports the loss until recovery, since any one may be dropped."""
     replica = Lone(terms=[1], barred=True)
     for _ in range(2):
         (reply,) = replica.step(MessageType.HEARTBEAT, commit=4, context=bytes(8))
@@ -121,7 +121,7 @@ def test_a_healed_replica_does_not_vote_in_a_term_whose_vote_it_may_have_lost() 
 
 
 def _leader() -> Lone:
-    """It has 6 entries, and 2 has acknowledged all of them."""
+    """A leader with 6 entries, all acknowledged by replica 2."""
     leader = Lone()
     leader.lead_with_commit()
     leader.node.propose_many([b"x"] * 5)
@@ -132,7 +132,7 @@ def _leader() -> Lone:
 
 @pytest.mark.parametrize("kind", [MessageType.HEARTBEAT_REPLY, MessageType.READ_INDEX])
 def test_a_leader_sends_again_what_was_lost(kind: MessageType) -> None:
-    """Its commit index stays; and what is there again is no loss."""
+    """The leader keeps its commit index, and resends nothing once the replica has the entries again."""
     leader = _leader()
     assert leader.node.commit == 6
     sent = leader.step(kind, 2, lost=7, index=3)
@@ -146,8 +146,10 @@ def test_a_leader_sends_again_what_was_lost(kind: MessageType) -> None:
 
 
 def test_what_was_lost_does_not_count() -> None:
-    """An acknowledgement of before the loss may not commit anything after the leader has answered a read of that
-    replica: it takes the answer to mean that with that much it is whole."""
+    """After the leader answers the replica's read, an acknowledgement from before the loss must not commit anything.
+
+    The replica considers itself recovered once its log reaches the returned read index.
+    """
     leader = Lone()
     leader.lead_with_commit()
     leader.slow_disk = True
@@ -163,7 +165,7 @@ def test_what_was_lost_does_not_count() -> None:
 
 
 def test_it_begins_again_once_for_each_loss() -> None:
-    """Where messages are doubled and reordered, old ones would begin it all again and again."""
+    """Otherwise duplicated and reordered reports of one loss would restart replication repeatedly."""
     leader = _leader()
     assert leader.step(MessageType.HEARTBEAT_REPLY, 2, lost=7, index=3) != []
     leader.acknowledge(2)
@@ -175,7 +177,7 @@ def test_it_begins_again_once_for_each_loss() -> None:
 
 
 def test_a_loss_of_what_was_never_acknowledged() -> None:
-    """Nothing to begin again."""
+    """The replica still has everything that it acknowledged, so replication does not restart."""
     leader = _leader()
     assert leader.step(MessageType.HEARTBEAT_REPLY, 2, lost=7, index=6) == []
     assert leader.node.status().progress[2].match == 6

@@ -30,7 +30,7 @@ def test_an_append_is_acknowledged_when_durable() -> None:
 
 
 def test_a_repeated_append_waits_for_the_first_write() -> None:
-    """The entries are in the log already, but not on disk: the second answer must not overtake the write."""
+    """The entries are in the log but not yet on disk, so the second response must also wait for the write."""
     replica = _slow()
     replica.append([1], index=0, log_term=0, term=1)
     assert replica.append([1], index=0, log_term=0, term=1) == []
@@ -55,8 +55,10 @@ def test_a_vote_is_sent_when_durable() -> None:
 
 
 def test_votes_are_asked_for_when_the_candidacy_is_durable() -> None:
-    """Else a crash could cut the log short, and a second campaign in the same term would count votes that were given
-    to the longer log."""
+    """Otherwise a crash could shorten the log after the requests were sent.
+
+    A second campaign in the same term would then count votes that were granted to the longer log.
+    """
     replica = _slow(terms=[1], check_quorum=False)
     replica.append([1], index=1, log_term=1)
     assert replica.become_candidate() == []
@@ -88,7 +90,7 @@ def test_an_own_vote_of_an_older_campaign_does_not_count() -> None:
 
 
 def test_a_heartbeat_is_answered_when_the_term_is_durable() -> None:
-    """A promise must be stood by after a restart, and only a replica with a term on disk does that."""
+    """A lease promise must be honoured after a restart, which a replica does only if it has a term on disk."""
     replica = _slow(lease_reads=True)
     assert replica.step(MessageType.HEARTBEAT, term=1, context=bytes(8), lease=True) == []
     (reply,) = replica.finish_writes()
@@ -98,8 +100,11 @@ def test_a_heartbeat_is_answered_when_the_term_is_durable() -> None:
 
 
 def test_a_stale_ack_does_not_count() -> None:
-    """A, B, A (see data/append_aba.txt): index 2 is written in term 1, replaced in term 2, and sent again as it was
-    in term 1. The ack of the first write names its index and term, and speaks of bytes that B is about to replace."""
+    """The ABA problem (see data/append_aba.txt).
+
+    Index 2 is written in term 1, replaced in term 2, and sent again as it was in term 1. The first write's ack matches
+    that index and term, but covers bytes that B is about to replace.
+    """
     replica = _slow(terms=[1], check_quorum=False)
     replica.append([1], index=1, log_term=1, term=1)  # A
     replica.append([2], index=1, log_term=1, term=2)  # B
@@ -116,7 +121,7 @@ def test_a_stale_ack_does_not_count() -> None:
 
 
 def test_an_ack_speaks_for_everything_before() -> None:
-    """The ack of an older term is dropped; what it was for is covered by the ack that comes with the new term."""
+    """An ack from an older term is dropped. The ack of the new term's write covers its entries."""
     replica = _slow(terms=[1], check_quorum=False)
     replica.append([1, 1], index=1, log_term=1)
     replica.step(MessageType.VOTE, 3, term=2, index=0, log_term=0)
@@ -140,7 +145,7 @@ def test_acks_come_in_order() -> None:
 
 
 def test_the_commit_index_is_written_with_something_else() -> None:
-    """Alone it is not worth a write: it can be learned again."""
+    """The commit index alone is not worth a write, because it can be learned again."""
     replica = Lone()
     replica.append([1, 1], index=0, log_term=0, term=1)
     replica.readys.clear()
@@ -152,7 +157,10 @@ def test_the_commit_index_is_written_with_something_else() -> None:
 
 
 def test_the_commit_index_may_lag_behind() -> None:
-    """Else each turn is a write for each group, only for a number that the leader tells anyway. Not without bound."""
+    """The stored commit index may lag by a bounded amount.
+
+    Otherwise every iteration would cost each group a write, only for a number that the leader sends anyway.
+    """
     replica = Lone(commit_lag_max=2)
     replica.append([1, 1, 1], index=0, log_term=0, term=1)
     for index, stored in ((3, 0), (4, 0), (5, 3), (6, 3), (7, 3), (8, 6)):
@@ -161,7 +169,7 @@ def test_the_commit_index_may_lag_behind() -> None:
 
 
 def test_a_commit_index_that_the_driver_wants_stored() -> None:
-    """At once, by itself, and once."""
+    """`store_commit` writes the commit index immediately, without waiting for entries, and only once."""
     replica = Lone(commit_lag_max=1_000)
     replica.append([1, 1], index=0, log_term=0, term=1)
     replica.append([1], index=2, log_term=1, commit=2)
@@ -191,8 +199,11 @@ def test_the_commit_index_does_not_lag_behind_a_term_or_a_change_of_the_membersh
 
 
 def test_the_commit_index_is_durable_no_later_than_what_rests_on_it() -> None:
-    """A second change of the membership is in the log only if the first one is committed; who has the second on disk
-    must know that too, or it could campaign with a membership two steps old."""
+    """A second membership change enters the log only after the first is committed.
+
+    A replica that has the second on disk must also have that commit index on disk, or it could campaign with a
+    membership that is two changes old.
+    """
     replica = Lone()
     replica.append([1, 1], index=0, log_term=0, term=1, commit=2)
     assert replica.log.initial_state()[0].commit == 2
@@ -235,8 +246,10 @@ META = SnapshotMeta(10, 2, ConfState(voters=(1, 2, 3), learners=(8,)))
 
 
 def test_a_snapshot_counts_when_it_is_installed() -> None:
-    """Until then the membership is the old one (changes handed out before are being applied to it), nothing more is
-    given to apply, and the replica does not campaign."""
+    """Until the snapshot is installed, the replica hands out no more entries to apply and does not campaign.
+
+    It also keeps the old membership, to which the changes handed out earlier are still being applied.
+    """
     replica = _slow(terms=[1])
     assert replica.step(MessageType.SNAPSHOT, term=2, snapshot=META) == []
     assert replica.append([2], index=10, log_term=2, commit=11) == []
@@ -277,7 +290,7 @@ def test_a_restart_takes_up_what_was_durable() -> None:
 
 
 def test_applied_further_than_the_commit_index_on_disk() -> None:
-    """The commit index lags on disk; what is applied is committed in any case."""
+    """The stored commit index may lag, but every applied entry is committed."""
     log = MemoryLog(conf_state=ConfState(voters=(1,)))
     log.append(entries_of([1, 1, 1]))
     node = RawNode(Config(replica_id=1), log, random.Random(1), applied=2)
@@ -309,7 +322,7 @@ def test_only_what_is_not_applied_is_handed_out_again() -> None:
 
 
 def test_no_campaign_with_an_outdated_membership() -> None:
-    """A committed change that is not applied yet: wait for it."""
+    """A replica does not campaign until it has applied every committed membership change."""
     leader = Lone(voters=(1,))
     leader.lead_with_commit()
     leader.node.propose_conf_change(CHANGE)

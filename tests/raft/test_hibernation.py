@@ -47,7 +47,7 @@ def _asleep(**settings: Any) -> Lone:
 
 
 def _sleeping_follower(**settings: Any) -> Lone:
-    """Of leader 2."""
+    """A sleeping follower of leader 2."""
     replica = Lone(terms=[1, 1], **settings)
     replica.step(MessageType.SLEEP, index=2, log_term=1, commit=2)
     assert replica.node.asleep
@@ -103,7 +103,10 @@ def test_a_refusal_ends_the_round() -> None:
 
 
 def test_a_heartbeat_ends_the_round() -> None:
-    """It wakes the one that has answered already: counted as asleep, it would campaign against a leader that is."""
+    """A heartbeat wakes a follower that has already agreed to sleep.
+
+    If it still counted as asleep, the leader would go to sleep and the follower would campaign against it.
+    """
     leader = _sleepy()
     leader.node.sleep()
     leader.drain()
@@ -123,7 +126,7 @@ def test_a_heartbeat_ends_the_round() -> None:
 
 
 def test_sleep_reports_the_commit_index() -> None:
-    """Else the message that tells it would follow, and wake the peers again."""
+    """Otherwise a separate message with the commit index would follow and wake the peers again."""
     leader = _sleepy()
     leader.node.propose(b"x")
     leader.drain()
@@ -149,7 +152,7 @@ def test_an_absent_member_gets_no_leadership_and_is_no_quorum() -> None:
 
 
 def test_who_has_agreed_counts_as_active_while_the_group_sleeps() -> None:
-    """A check of the quorum may fall between two answers: the first one would look absent for as long as it sleeps."""
+    """A quorum check between two responses must not make the first peer look inactive while the group sleeps."""
     leader = _sleepy()
     assert leader.node.sleep()
     leader.drain()

@@ -8,12 +8,12 @@ from .lone import Lone, only
 
 
 def _news(sent: list[Message]) -> list[tuple[int, int]]:
-    """(peer, commit index) of what tells that and nothing else."""
+    """(peer, commit index) of each heartbeat that carries only the commit index."""
     return [(one.to_id, one.commit) for one in only(sent, MessageType.HEARTBEAT) if not one.context]
 
 
 def _committed(**settings: object) -> tuple[Lone, list[Message]]:
-    """A leader of 1, 2, 3 that has committed one entry by the word of 2, and what that made it send."""
+    """A leader of 1, 2, 3 that committed an entry on 2's acknowledgement, and the messages that it then sent."""
     leader = Lone(late_commits=True, **settings)  # type: ignore[arg-type]
     leader.lead_with_commit()
     leader.acknowledge(3)
@@ -60,11 +60,11 @@ def test_a_heartbeat_carries_it() -> None:
     assert [one.commit for one in only(leader.tick(), MessageType.HEARTBEAT) if one.to_id == 2] == [commit]
     leader.node.tell_commit()
     assert leader.drain() == []
-    assert _news(leader.acknowledge(3)) == [(3, commit)]  # it got the entry behind the heartbeat
+    assert _news(leader.acknowledge(3)) == [(3, commit)]  # 3 acknowledged the entry after the heartbeat
 
 
 def test_it_goes_before_the_read_index_that_rests_on_it() -> None:
-    """The one who asks is not among those whom the leader asks; else the round has told it."""
+    """The round excludes the requesting follower; otherwise its heartbeat would already carry the commit index."""
     leader, _ = _committed()
     commit = leader.node.commit
     leader.node.step(Message(MessageType.READ_INDEX, to_id=1, from_id=2, term=leader.node.term, context=b"read"))

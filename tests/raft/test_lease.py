@@ -49,7 +49,7 @@ def test_it_needs_a_quorum_of_promises() -> None:
     (beat, *_) = leader.tick(1)
     _promise(leader, 2, beat)
     _promise(leader, 2, beat)
-    leader.step(MessageType.HEARTBEAT_REPLY, 3, context=beat.context)  # answered, and no promise
+    leader.step(MessageType.HEARTBEAT_REPLY, 3, context=beat.context)  # a response without a promise
     assert not leader.node.lease_valid(leader.now_ms)
     _promise(leader, 4, beat)
     assert leader.node.lease_valid(leader.now_ms)
@@ -77,7 +77,7 @@ def test_only_with_lease_reads() -> None:
 
 
 def test_only_with_an_own_commit() -> None:
-    """Without one the leader may not know what is committed."""
+    """Until it commits an entry of its own term, the leader may not know the latest commit index."""
     leader = Lone(lease_reads=True)
     leader.become_leader()
     (beat, _) = leader.tick(1)
@@ -91,7 +91,7 @@ def test_a_transfer_ends_it() -> None:
     leader = _leader()
     (beat, _) = leader.tick(1)
     _promise(leader, 2, beat)
-    leader.node.propose(b"x")  # so that 3 is not up to date, and TIMEOUT_NOW not sent yet
+    leader.node.propose(b"x")  # keeps 3 behind, so that TIMEOUT_NOW is not sent yet
     leader.drain()
     leader.node.transfer_leader(3)
     assert not leader.node.lease_valid(leader.now_ms)
@@ -140,9 +140,9 @@ def test_another_membership_needs_its_own_quorum() -> None:
 
 
 def test_a_promise_lasts_longer_than_the_lease() -> None:
-    """Counted in own ticks, of which the first may come right after it was given."""
+    """The follower counts the promise in its own ticks, and the first may come immediately after it promised."""
     replica = Lone(terms=[1], lease_reads=True, seed=3)
-    replica.tick(11)  # what it might have promised before its start
+    replica.tick(11)  # wait out any promise from before the restart
     (reply,) = replica.step(MessageType.HEARTBEAT, context=bytes(8), lease=True)
     assert reply.lease
     for _ in range(10):
@@ -174,7 +174,7 @@ def test_a_promise_is_given_only_when_asked() -> None:
 
 @pytest.mark.parametrize(("lease_reads", "term", "refuses"), [(True, 3, True), (False, 3, False), (True, 0, False)])
 def test_a_restart_in_lease_mode_refuses_votes(lease_reads: bool, term: int, refuses: bool) -> None:
-    """For one election timeout; not if it never had a term, since then it cannot have answered any leader."""
+    """Votes are refused for one election timeout, unless the term is 0: then the replica never answered a leader."""
     replica = Lone(term=term, lease_reads=lease_reads)
     assert (replica.node.status().promise_ticks > 0) == refuses
     sent = replica.step(MessageType.VOTE, 3, term=term + 1, index=9, log_term=9)
@@ -186,7 +186,7 @@ def test_a_restart_in_lease_mode_refuses_votes(lease_reads: bool, term: int, ref
 
 
 def test_the_leader_s_chosen_one_is_let_through() -> None:
-    """Its lease is over, so the promise does not bind any more."""
+    """A leadership transfer ends the leader's lease, so the promise no longer applies."""
     replica = Lone(terms=[1], lease_reads=True)
     replica.step(MessageType.HEARTBEAT, context=bytes(8), lease=True)
     (reply,) = replica.step(MessageType.VOTE, 3, term=2, index=1, log_term=1, transfer=True)
@@ -198,7 +198,7 @@ def test_the_leader_s_chosen_one_is_let_through() -> None:
 
 
 def test_evidence_waits_for_the_promise() -> None:
-    """And takes effect then by itself, soon: the driver's hint was refused and is not repeated."""
+    """A leader crash report takes effect soon after the promise expires, because the driver does not repeat it."""
     replica = Lone(terms=[1], lease_reads=True, heartbeat_ticks=2, seed=7)
     replica.tick(11)
     replica.step(MessageType.HEARTBEAT, context=bytes(8), lease=True)
@@ -221,7 +221,7 @@ def test_a_heartbeat_clears_the_evidence() -> None:
     assert not replica.node.hasten()
 
 
-# -- the pure part
+# -- LeaderLease in isolation
 
 
 def test_against_a_list_of_rounds() -> None:
@@ -245,7 +245,7 @@ def test_against_a_list_of_rounds() -> None:
 
 
 def test_an_older_quorum_may_know_no_time_any_more() -> None:
-    """After a change of the membership the quorum's round can be older than what is kept: then there is no lease."""
+    """After a membership change, the quorum's round can be older than all retained rounds. Then there is no lease."""
     lease = LeaderLease(Config(replica_id=1))
     for number in range(1, 5):
         lease.on_round(number=number, now_ms=number * 100)

@@ -12,7 +12,7 @@ from raft.types import ConfChange, ConfChangeKind, ConfChangeSingle
 
 from .lone import Lone, only
 
-# -- what is proposed and not committed
+# -- uncommitted proposals
 
 
 def test_proposals_are_refused_beyond_the_limit() -> None:
@@ -51,7 +51,7 @@ def test_one_larger_than_the_limit_passes_alone() -> None:
 
 
 def test_the_leader_s_own_entries_pass_in_any_case() -> None:
-    """The no-op, changes of the membership: they are few, and needed to get out of trouble."""
+    """The no-op and membership changes bypass the limit: they are rare, and needed for recovery."""
     leader = Lone(uncommitted_bytes_max=1)
     leader.become_leader()
     leader.node.propose(b"xx")
@@ -73,11 +73,11 @@ def test_a_new_term_counts_from_scratch() -> None:
     assert leader.node.status().uncommitted_bytes == 0
 
 
-# -- what is on its way to a peer
+# -- appends in flight to a peer
 
 
 def _appends(leader: Lone) -> list[list[int]]:
-    """The indexes of the entries in each append to 2 that is due."""
+    """The entry indexes of each pending append to replica 2."""
     return [
         [entry.index for entry in message.entries]
         for message in only(leader.drain(), MessageType.APPEND)
@@ -86,7 +86,7 @@ def _appends(leader: Lone) -> list[list[int]]:
 
 
 def test_appends_are_cut_by_bytes() -> None:
-    """After the entry that reaches the limit, but at least one."""
+    """An append ends with the entry that reaches the limit, so it holds at least one entry."""
     leader = Lone(voters=(1, 2), append_bytes_max=10)
     leader.lead_with_commit()
     leader.node.propose_many([b"x" * size for size in (4, 4, 4, 30, 1, 9, 1)])
@@ -107,7 +107,7 @@ def test_inflight_messages_are_bounded() -> None:
 
 
 def test_inflight_bytes_are_bounded() -> None:
-    """By what was sent before: one may overshoot, else a large one never could be sent."""
+    """The limit applies to bytes already in flight. One append may exceed it, or a large one could never be sent."""
     leader = Lone(voters=(1, 2), append_bytes_max=1, inflight_bytes_max=10)
     leader.lead_with_commit()
     leader.node.propose_many([b"x" * 6] * 4)
@@ -118,7 +118,7 @@ def test_inflight_bytes_are_bounded() -> None:
 
 
 def _gated(lone: Lone) -> tuple[list[tuple[int, int]], list[bool]]:
-    """The gate's questions, and a list whose last element answers them."""
+    """Install a gate. Return the list of its calls, and a list whose last element is its return value."""
     asked, answers = [], [False]
     lone.node.gate_batches(lambda *batch: asked.append(batch) or answers[-1], free_bytes=10)
     return asked, answers
@@ -160,7 +160,7 @@ def test_a_gate_holds_committed_entries_until_it_is_released() -> None:
 
 
 def test_a_full_pipeline_is_probed_when_nothing_comes_back() -> None:
-    """All of it may be lost: two heartbeats that are answered while no append is lead to an empty one."""
+    """All appends may be lost: after two heartbeat responses with no append response, the leader sends an empty one."""
     leader = Lone(voters=(1, 2), append_bytes_max=1, inflight_messages_max=2)
     leader.lead_with_commit()
     leader.node.propose_many([b"x"] * 6)
@@ -175,7 +175,7 @@ def test_a_full_pipeline_is_probed_when_nothing_comes_back() -> None:
 
 
 def test_a_pipeline_that_moves_is_not_probed() -> None:
-    """Appends are answered by the disk and heartbeats at once: being behind a little is no sign of a loss."""
+    """Append responses wait for the disk and heartbeat responses do not, so a small lag does not indicate a loss."""
     leader = Lone(voters=(1, 2))
     leader.lead_with_commit()
     for number in range(20):
@@ -188,7 +188,7 @@ def test_a_pipeline_that_moves_is_not_probed() -> None:
 
 
 def test_reads_do_not_resume_a_probe() -> None:
-    """Only the heartbeats of the tick do: rounds of reads are many."""
+    """Only periodic heartbeats resume a probe, because read rounds are too frequent."""
     leader = Lone(voters=(1, 2, 3))
     leader.become_leader()
     leader.acknowledge(3)
@@ -201,7 +201,7 @@ def test_reads_do_not_resume_a_probe() -> None:
 
 
 def test_the_window_halves_and_grows() -> None:
-    """Refusals in a row make the pipeline short, acknowledgements make it long again."""
+    """Consecutive rejections shrink the in-flight window, and acknowledgements grow it again."""
     inflights = Inflights(messages_max=64, bytes_max=100)
     windows = []
     for _ in range(6):
@@ -245,7 +245,7 @@ def test_sending_past_the_limit_is_a_bug() -> None:
 
 
 def test_a_storm_of_refusals_begins_the_pipeline_once() -> None:
-    """One append is lost, sixty behind it are refused: one question, not sixty pipelines."""
+    """One of 60 appends is lost and the rest are rejected. The leader sends one probe, not a pipeline for each."""
     leader = Lone(voters=(1, 2), append_bytes_max=1)
     leader.lead_with_commit()
     leader.node.propose_many([b"x"] * 60)
@@ -256,12 +256,12 @@ def test_a_storm_of_refusals_begins_the_pipeline_once() -> None:
     assert [message.entries[0].index for message in sent] == [2]
     again = leader.acknowledge(2, 2)
     assert len(only(again, MessageType.APPEND)) <= 33
-    # What is left of the old refusals comes late: 2 has acknowledged more since.
+    # A leftover rejection arrives after 2 has acknowledged more, and is ignored.
     late = leader.step(MessageType.APPEND_REPLY, 2, reject=True, index=10, reject_hint=1, log_term=1)
     assert late == []
 
 
-# -- what is given to apply
+# -- entries handed out to apply
 
 
 def test_committed_entries_are_cut_by_bytes() -> None:
@@ -274,7 +274,7 @@ def test_committed_entries_are_cut_by_bytes() -> None:
 
 
 def test_no_more_is_given_to_apply_until_some_is_applied() -> None:
-    """A slow state machine does not make a queue of everything that is committed."""
+    """A slow state machine does not cause all committed entries to queue up."""
     replica = Lone(committed_bytes_max=10)
     node = replica.node
     replica._apply = lambda ready: None  # type: ignore[method-assign]
@@ -290,7 +290,7 @@ def test_no_more_is_given_to_apply_until_some_is_applied() -> None:
 
 
 def test_a_leader_without_a_quorum_holds_no_more_than_the_limit() -> None:
-    """For as long as it takes it to step down."""
+    """The limit holds until the leader steps down."""
     leader = Lone(uncommitted_bytes_max=100)
     leader.lead_with_commit()
     taken = 0
@@ -304,8 +304,11 @@ def test_a_leader_without_a_quorum_holds_no_more_than_the_limit() -> None:
 
 
 def test_old_acknowledgements_do_not_begin_the_pipeline() -> None:
-    """Where messages are reordered and doubled, a refusal makes the leader probe; an acknowledgement that it has had
-    already is no answer to that, and would begin the pipeline, of which the next refusal makes a probe, and so on."""
+    """A duplicate acknowledgement does not answer a probe.
+
+    Otherwise, with reordered and duplicated messages, each old acknowledgement would restart the pipeline and each
+    rejection would start another probe.
+    """
     leader = Lone(voters=(1, 2), append_bytes_max=1)
     leader.lead_with_commit()
     leader.node.propose_many([b"x"] * 20)

@@ -19,7 +19,7 @@ from .lone import entries_of
 
 
 class Model:
-    """A log with a slow disk, and the same as a list."""
+    """A log with a slow disk, and a list that models it."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -28,10 +28,10 @@ class Model:
         self.terms: list[int] = [0]  # by index
         self.first = 1
         self.term = 1
-        self.writes: list[tuple[list[Entry], int, int]] = []  # entries, last index and term of the tail then
+        self.writes: list[tuple[list[Entry], int, int]] = []  # entries, and the tail's last index and term
 
     def append(self) -> None:
-        """Like the appends of one leader after another: a newer one may replace what is not committed."""
+        """Append as successive leaders would: a newer leader may replace uncommitted entries."""
         if self.rng.random() < 0.3:
             self.term += 1
             start = self.rng.randrange(self.log.commit + 1, len(self.terms) + 1)
@@ -42,7 +42,7 @@ class Model:
         self.terms[start:] = [entry.term for entry in entries]
 
     def repeat(self) -> None:
-        """An old message with entries that are all there: nothing changes."""
+        """Replay an old append whose entries are all present, which must change nothing."""
         low = self.rng.randrange(self.log.commit, len(self.terms))
         high = self.rng.randrange(low, len(self.terms))
         entries = entries_of(self.terms[low + 1 : high + 1], first=low + 1)
@@ -57,7 +57,7 @@ class Model:
         if self.writes:
             entries, index, term = self.writes.pop(0)
             self.storage.append(entries)
-            # The core drops acks of an older term, to be safe from A, B, A; here: unless it is the newest write.
+            # The core drops acks of an older term to avoid the ABA problem. The model drops all but the newest write's.
             if not self.writes:
                 self.log.unstable.stable_to(index=index, term=term)
 
@@ -109,7 +109,7 @@ def test_against_a_list(seed: int) -> None:
         model.check()
 
 
-# -- the edges
+# -- edge cases
 
 
 def _log(terms: list[int], *, compacted: int = 0) -> RaftLog:
@@ -170,7 +170,7 @@ def test_the_commit_index_stays_inside_the_log() -> None:
 
 
 def test_an_unapplied_change_is_found() -> None:
-    """Also far back, and in the part that is not durable."""
+    """The change is found even if it is not the last entry and not yet durable."""
     log = _log([1] * 5)
     log.append([Entry(1, 6, EntryKind.CONF_CHANGE, b"x" * 600_000), *entries_of([1] * 3, first=7)])
     assert not log.has_unapplied_conf_change()

@@ -16,7 +16,7 @@ from tests.raft.sim.runner import Verdict, judge_all
 
 @pytest.fixture(scope="module")
 def verdicts() -> dict[str, Verdict]:
-    # The longest searches first, so that the cores end together.
+    # Start the longest searches first, so that the cores finish together.
     names = sorted(MUTATIONS, key=lambda name: -MUTATIONS[name].seeds)
     return {verdict.mutation: verdict for verdict in judge_all(names)}
 

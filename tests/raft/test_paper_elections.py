@@ -143,7 +143,7 @@ def test_one_vote_a_term(vote: int, asker: int, granted: bool) -> None:
 
 
 def test_the_vote_outlives_a_restart() -> None:
-    """5.2 and figure 2: votedFor is persistent; answered only after it is durable."""
+    """5.2 and figure 2: votedFor is persistent, and the response is sent only after it is durable."""
     replica = Lone(term=1)
     replica.slow_disk = True
     assert replica.step(MessageType.VOTE, 2) == []

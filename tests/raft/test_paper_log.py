@@ -29,7 +29,7 @@ def test_a_leader_replicates_a_proposal() -> None:
 
 
 def test_only_a_leader_takes_proposals() -> None:
-    """5.3 (and 8): who does not lead refuses, and tells who does."""
+    """5.3 (and 8): a non-leader rejects proposals and reports the current leader."""
     replica = Lone(term=1)
     replica.step(MessageType.HEARTBEAT, 3)
     with pytest.raises(NotLeader) as refusal:
@@ -50,8 +50,10 @@ def test_only_a_leader_takes_proposals() -> None:
     ],
 )
 def test_a_majority_commits(size: int, acknowledged: list[int], committed: bool) -> None:
-    """5.3: an entry is committed once the leader that created it has replicated it on a majority; then it is applied,
-    and followers hear of that: those that have it at once, the others when they do."""
+    """5.3: an entry is committed once the leader that created it has replicated it on a majority.
+
+    The leader then applies it, and sends the commit index to each follower as soon as that follower has the entry.
+    """
     leader = Lone(voters=tuple(range(1, size + 1)))
     leader.lead_with_commit()
     _, index = leader.node.propose(b"x")
@@ -146,8 +148,7 @@ def test_conflicting_entries_are_replaced(
     ],
 )
 def test_figure_7(terms: list[int]) -> None:
-    """5.3, figure 7: the leader of term 8 brings any of these logs to duplicate its own, with one question for each
-    term in which they differ."""
+    """5.3, figure 7: the leader of term 8 makes each of these logs match its own, with one probe per differing term."""
     leader_terms = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
     leader = Lone(terms=leader_terms, term=7)
     sent = only(leader.become_leader(), MessageType.APPEND)
@@ -219,8 +220,7 @@ def test_older_terms_are_not_committed_by_counting(index: int, commit: int) -> N
 
 
 def test_figure_8() -> None:
-    """5.4.2, figure 8: an entry of an old term is on a majority, and yet another leader overwrites it: it was not
-    committed by being there."""
+    """5.4.2, figure 8: an old term's entry on a majority is not yet committed, and another leader can overwrite it."""
     environment = Environment()
     environment.run_all(
         """
@@ -252,21 +252,21 @@ def test_figure_8() -> None:
     )
     environment.run_all("process 2\nprocess 3\nprocess 4\ndeliver to=1\nprocess 1")
     assert (cluster[1].node.role, cluster[1].node.term) == (Role.LEADER, 3)
-    # 3 lacks 2/1, says so, and gets that one (not the entry of term 3: it fits no more).
+    # 3 lacks 2/1, rejects the append and receives that entry alone: the entry of term 3 exceeds the size limit.
     environment.run_all("drop to=2,4,5\ndeliver to=3\nprocess 3\ndeliver to=1\nprocess 1\ndrop to=2,4,5")
     environment.run_all("deliver to=3 max=1\nprocess 3\ndeliver to=1")
     assert [cluster[replica_id].log.term(2) for replica_id in (1, 2, 3)] == [1, 1, 1]
     assert cluster[1].node.commit == 1
-    # (d) 1 is cut off. 5 comes back, is elected by 2, 3, 4, and its 2/2 replaces what was on a majority.
+    # (d) 1 is cut off. 5 restarts, is elected by 2, 3, 4, and its 2/2 replaces the entry that was on a majority.
     environment.run_all("drop\nrestart 5\nprocess 5")
-    environment.run_all("campaign 5\nstabilize 2 3 4 5")  # term 3: they have voted for 1
+    environment.run_all("campaign 5\nstabilize 2 3 4 5")  # fails: term 3's votes went to 1
     environment.run_all("campaign 5\nstabilize 2 3 4 5")
     assert cluster[5].node.role == Role.LEADER
     assert [cluster[replica_id].log.term(2) for replica_id in (2, 3, 4, 5)] == [2, 2, 2, 2]
 
 
 def test_figure_8_the_other_way() -> None:
-    """5.4.2, figure 8 (e): with an entry of its own term on a majority, the older one is safe: 5 cannot win."""
+    """5.4.2, figure 8 (e): once an entry of the leader's term is on a majority, the older one is safe: 5 cannot win."""
     leader = Lone(voters=(1, 2, 3, 4, 5), terms=[1, 2], term=3)
     leader.become_leader()
     leader.acknowledge(2)
@@ -277,7 +277,7 @@ def test_figure_8_the_other_way() -> None:
 
 
 def test_committing_below_commit_is_impossible() -> None:
-    """5.4.3, leader completeness: an append that would replace a committed entry means a broken promise: stop."""
+    """5.4.3, leader completeness: an append that would replace a committed entry fails an assertion."""
     replica = Lone(terms=[1, 1, 1])
     replica.append([], index=3, log_term=1, commit=3)
     with pytest.raises(AssertionError, match="overwritten"):
@@ -285,7 +285,7 @@ def test_committing_below_commit_is_impossible() -> None:
 
 
 def test_two_leaders_in_one_term_stop_a_leader() -> None:
-    """5.2, election safety: at most one leader in a term; whoever sees two, stops."""
+    """5.2, election safety: at most one leader per term. A leader that sees a second one fails an assertion."""
     leader = Lone()
     leader.become_leader()
     with pytest.raises(AssertionError, match="two leaders"):
@@ -308,7 +308,7 @@ def test_requests_may_come_twice() -> None:
 
 
 def test_an_append_of_what_is_committed_is_old() -> None:
-    """5.5, 5.3: it is answered with how far the log is known to be right."""
+    """5.5, 5.3: the follower responds with its commit index, up to which its log is known to match."""
     replica = Lone()
     replica.append([1, 1, 1], index=0, log_term=0, term=1, commit=3)
     (reply,) = replica.append([1], index=1, log_term=1)
@@ -317,8 +317,11 @@ def test_an_append_of_what_is_committed_is_old() -> None:
 
 
 def test_old_refusals_are_ignored() -> None:
-    """5.5: by a leader that has gone on since: one that probes takes only the answer to its last question, and one that
-    replicates none about what it never sent."""
+    """5.5: the leader ignores stale rejections.
+
+    While probing, it accepts only the response to its latest probe. While replicating, it ignores a rejection of
+    entries that it never sent.
+    """
     leader = Lone(terms=[1, 1, 1])
     leader.become_leader()
     assert leader.step(MessageType.APPEND_REPLY, 2, reject=True, index=1, reject_hint=0) == []

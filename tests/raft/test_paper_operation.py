@@ -62,8 +62,10 @@ def test_a_leader_that_is_removed_steps_down() -> None:
 
 
 def test_it_counts_no_more_than_the_others_while_leaving() -> None:
-    """6: it replicates log entries but does not count itself in majorities: true from the moment it applies that, so
-    it cannot commit anything afterwards."""
+    """6: a leader that is being removed replicates log entries but does not count itself in majorities.
+
+    Here that holds from the moment it applies the change, so it cannot commit anything afterwards.
+    """
     leader = Lone(voters=(1, 2))
     leader.lead_with_commit()
     leader.node.propose_conf_change(_change((ConfChangeKind.REMOVE, 1)))
@@ -114,7 +116,7 @@ def test_a_snapshot_replaces_the_whole_log() -> None:
 
 
 def test_a_snapshot_that_conflicts_replaces_too() -> None:
-    """7: also when the log goes further, with uncommitted entries that conflict with the snapshot."""
+    """7: the log is also discarded if it extends past the snapshot with conflicting uncommitted entries."""
     replica = Lone(terms=[1, 1, 1, 1, 1, 1])
     replica.step(MessageType.SNAPSHOT, term=2, snapshot=_snapshot(5, 2))
     assert replica.log.last_index() == 5
@@ -130,7 +132,7 @@ def test_entries_after_a_known_snapshot_stay() -> None:
 
 
 def test_an_old_snapshot_changes_nothing() -> None:
-    """7: (by retransmission or by mistake)."""
+    """7: an old snapshot may arrive by retransmission or by mistake."""
     replica = Lone(terms=[1, 1, 1], commit=3)
     (reply,) = replica.step(MessageType.SNAPSHOT, term=1, snapshot=_snapshot(2, 1))
     assert reply.index == 3

@@ -46,14 +46,14 @@ def _majorities(voters: tuple[int, ...]) -> list[tuple[int, ...]]:
 
 
 def _slow_index(voters: tuple[int, ...], match: dict[int, int]) -> int:
-    """The highest index for which some majority exists that has all of it."""
+    """The highest index that every voter of some majority has reached."""
     if not voters:
         return INDEX_INFINITE
     return max(min(match[voter] for voter in majority) for majority in _majorities(voters))
 
 
 def _slow_vote(voters: tuple[int, ...], votes: dict[int, bool]) -> VoteResult:
-    """Won if some majority has agreed; lost if none can any more."""
+    """Won if some majority has granted its votes; lost if no majority still can."""
     if not voters:
         return VoteResult.WON
     majorities = _majorities(voters)
@@ -89,7 +89,7 @@ def test_vote_against_brute_force() -> None:
 
 
 def test_two_quorums_of_one_configuration_meet() -> None:
-    """What everything rests on, for all configurations of up to five voters, simple and joint (thesis, 4.3)."""
+    """Quorum intersection, for simple and joint configurations of up to three of five ids per half (thesis, 4.3)."""
     ids = range(1, 6)
     halves = list(chain.from_iterable(combinations(ids, count) for count in range(1, 4)))
     groups = list(chain.from_iterable(combinations(ids, count) for count in range(6)))

@@ -85,7 +85,7 @@ def test_a_refused_message_changes_nothing(role: str, message: Message) -> None:
 
 
 def test_malformed_messages_are_refused() -> None:
-    """They come from outside: never an assertion."""
+    """Messages are external input, so a malformed one must never fail an assertion."""
     replica = Lone(terms=[1])
     for entries in (entries_of([1], first=3), [*entries_of([1], first=2), *entries_of([1], first=4)]):
         with pytest.raises(StepRefused):
@@ -105,7 +105,7 @@ def test_malformed_messages_are_refused() -> None:
 
 
 def test_refused_proposals() -> None:
-    """Definite: nothing of it will ever be in the log."""
+    """The refusal is definite: the proposal will never be in the log."""
     replica = Lone()
     change = ConfChange((ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),))
     for refused in (
@@ -142,7 +142,7 @@ def test_an_impossible_change_is_not_proposed(change: ConfChange) -> None:
 
 
 def test_a_change_of_nothing_but_its_context() -> None:
-    """UPDATE: the driver's own data travels through the log as a change of the membership."""
+    """UPDATE replicates the driver's own data through the log as a membership change."""
     leader = Lone(voters=(1,))
     leader.lead_with_commit()
     change = ConfChange((ConfChangeSingle(ConfChangeKind.UPDATE, 1),), context=b"moved")
@@ -152,7 +152,7 @@ def test_a_change_of_nothing_but_its_context() -> None:
 
 
 def test_a_change_that_the_driver_refuses() -> None:
-    """It is not given to apply_conf_change; the membership stays, and the next one may come."""
+    """If the driver does not call apply_conf_change, the membership is unchanged and the next change is accepted."""
     leader = Lone(voters=(1,))
     leader.lead_with_commit()
     leader._apply = lambda ready: [leader.node.applied_to(entry.index) for entry in ready.committed]  # type: ignore
@@ -175,7 +175,7 @@ def test_the_clock_does_not_go_back() -> None:
 
 
 def test_check_quorum_off() -> None:
-    """A leader stays though nobody answers, and a follower votes though it hears a leader."""
+    """A leader without responses does not step down, and a follower votes even while it has a leader."""
     leader = Lone(check_quorum=False)
     leader.lead_with_commit()
     leader.tick(100)
@@ -186,7 +186,7 @@ def test_check_quorum_off() -> None:
 
 
 def test_a_leader_hears_its_quorum_in_any_way() -> None:
-    """Answers to appends count as those to heartbeats."""
+    """Append responses count for the quorum check just as heartbeat responses do."""
     leader = Lone(heartbeat_ticks=5)
     leader.lead_with_commit()
     for _ in range(10):
@@ -200,7 +200,7 @@ def test_a_leader_hears_its_quorum_in_any_way() -> None:
 
 
 def test_who_answers_is_active_whenever_it_is_asked() -> None:
-    """Also right after a check of the quorum: who asks once an election timeout might always come then."""
+    """This includes right after a quorum check, which a caller that polls once per election timeout may always hit."""
     leader = Lone()
     leader.lead_with_commit()
     for _ in range(3 * leader.config.election_ticks):
@@ -212,8 +212,11 @@ def test_who_answers_is_active_whenever_it_is_asked() -> None:
 
 
 def test_nobody_is_silent_who_had_no_time_to_answer() -> None:
-    """A leader is elected by one of the two others. Were the second one taken for silent, whoever asks which nodes the
-    group can lose would hear: none."""
+    """A new leader does not report a peer as down before the peer has had time to respond.
+
+    The leader wins with one peer's vote. If the other peer counted as down, the group would appear unable to lose any
+    node.
+    """
     leader = Lone()
     leader.become_leader()
     leader.acknowledge(2)
@@ -224,7 +227,7 @@ def test_nobody_is_silent_who_had_no_time_to_answer() -> None:
     assert leader.node.ailing_peers == [(3, ProgressState.PROBE)]
 
 
-# -- evidence
+# -- leader crash reports
 
 
 def test_evidence_is_about_the_leader_of_now() -> None:
@@ -274,7 +277,7 @@ def test_role_changes_are_reported_once() -> None:
     assert not replica.node.has_ready()
 
 
-# -- looking
+# -- inspection
 
 
 def test_the_status_is_a_copy() -> None:
@@ -289,7 +292,7 @@ def test_the_status_is_a_copy() -> None:
     assert Lone().node.status().progress == {}
 
 
-# -- a group that was left to somebody
+# -- bootstrapping as leader
 
 
 def test_the_first_leader_leads_the_first_term_without_a_vote() -> None:

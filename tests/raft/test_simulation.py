@@ -86,7 +86,7 @@ def test_runs_are_not_idle(swarm: Summary, mark: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_profile_passes(profile: str) -> None:
-    """The regions of the option space, of which the swarm only dips into each now and then."""
+    """Each profile focuses on a region of the option space that the swarm samples only occasionally."""
     summary = run_seeds(10_001, 10_025, profile)
     assert not summary.failures, explain(summary)
 
@@ -130,11 +130,11 @@ def test_a_failing_seed_reports_how_to_replay_it() -> None:
     assert again.returncode == EXIT_SAFETY
     assert "one-vote" in found.stdout
     assert "one-vote" in again.stdout
-    assert "VOTE_REPLY" in again.stdout  # the conversation is there
+    assert "VOTE_REPLY" in again.stdout  # the trace includes the messages
 
 
 def test_no_progress_is_distinguished_from_a_broken_promise() -> None:
-    """A group that never campaigns is safe, and useless."""
+    """A group that never campaigns violates liveness, not safety."""
     mutation = MUTATIONS["refusal-tells-nothing"]
     edit = type(mutation.edits[0])("raft.election:maybe_campaign", "if core.role == Role.LEADER", "if True")
     with edit.applied():

@@ -44,7 +44,7 @@ def test_no_snapshot_now_means_later() -> None:
 
 
 def test_a_silent_peer_gets_no_snapshot() -> None:
-    """It would hold the log on the leader's side and wait for a report in vain."""
+    """The leader would retain its log and wait for a snapshot status report that never arrives."""
     leader = Lone(terms=[1, 1, 1, 1], commit=4)
     leader.become_leader()
     leader.step(MessageType.APPEND_REPLY, 2, reject=True, index=4, reject_hint=1, log_term=1)

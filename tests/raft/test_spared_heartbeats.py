@@ -25,11 +25,11 @@ def test_appends_that_flow_spare_the_heartbeat() -> None:
 
 
 def test_the_next_one_comes_well_before_a_peer_would_campaign() -> None:
-    """Peers wait for ten ticks at least."""
+    """Peers wait at least ten ticks before they campaign."""
     leader = _busy(2, 3)
     assert leader.config.beats_covered == 4
     assert only(leader.tick(4), MessageType.HEARTBEAT) == []
-    for _ in range(3):  # and from then on all of them
+    for _ in range(3):  # no later heartbeat is skipped
         assert len(only(leader.tick(), MessageType.HEARTBEAT)) == 2
 
 
@@ -40,7 +40,7 @@ def test_where_peers_wait_for_few_heartbeats_an_append_stands_for_one() -> None:
 
 
 def test_a_peer_that_does_not_answer_is_asked() -> None:
-    """And so are the others: it is one round."""
+    """The other peers get the heartbeat too, because a round goes to all of them."""
     leader = _busy(2, 3)
     for ticks in range(4):
         leader.node.propose(b"more")
@@ -54,7 +54,7 @@ def test_a_peer_that_does_not_answer_is_asked() -> None:
 
 
 def test_a_peer_that_is_sent_nothing_hears_of_its_leader() -> None:
-    """It has acknowledged something since, but what it needs for its timer is a message."""
+    """The peer acknowledged recently, but only a message from the leader resets its election timer."""
     leader = _busy(2)
     leader.tick(3)
     leader.acknowledge(3)
@@ -69,11 +69,11 @@ def test_a_lease_needs_its_rounds() -> None:
 
 
 def test_a_read_whose_round_was_lost_is_not_forgotten_while_appends_flow() -> None:
-    """Nobody answers the round of the read. Without reads, this leader would send no heartbeat at all."""
+    """The read's round gets no responses. Without the read, this leader would send no heartbeats at all."""
     leader = _busy(2, 3)
     leader.node.read_index(b"read")
     assert len(only(leader.drain(), MessageType.HEARTBEAT)) == 2
-    assert only(leader.tick(), MessageType.HEARTBEAT) == []  # its answers may be on their way
+    assert only(leader.tick(), MessageType.HEARTBEAT) == []  # the responses may still be in flight
     leader.node.propose(b"y")
     leader.drain()
     for peer in (2, 3):

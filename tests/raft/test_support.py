@@ -17,7 +17,7 @@ from tests.raft.lone import Lone
 
 
 def follower(support: Support, **settings: object) -> tuple[Lone, int]:
-    """Of leader 2 in term 1, whose node has asked; and the epoch that it received."""
+    """A follower of leader 2 in term 1 that was asked for its support epoch, and the epoch that it returned."""
     lone = Lone(term=1, **settings)  # type: ignore[arg-type]
     lone.node.offer_support(support)
     (reply,) = lone.step(MessageType.HEARTBEAT, context=encode_round(1), support=1)
@@ -74,7 +74,7 @@ def leader(**settings: object) -> Lone:
 
 
 def ask(lone: Lone) -> list[int]:
-    """A round for a read: which voters are asked for their epoch."""
+    """Start a read round and return the voters that are asked for their support epoch."""
     lone.node.read_index(b"read")
     return [one.to_id for one in lone.drain() if one.type == MessageType.HEARTBEAT and one.support]
 

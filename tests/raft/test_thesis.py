@@ -41,7 +41,7 @@ def test_the_target_is_brought_up_to_date_first() -> None:
 
 
 def test_a_target_that_is_up_to_date_campaigns_at_once() -> None:
-    """3.10: TimeoutNow has the same effect as the target's election timer firing; no PreVote, the leader wants it."""
+    """3.10: TimeoutNow acts like the target's election timer firing. PreVote is skipped, as the leader asked for it."""
     replica = Lone(terms=[1])
     replica.step(MessageType.HEARTBEAT)
     sent = replica.step(MessageType.TIMEOUT_NOW)
@@ -83,7 +83,7 @@ def test_a_patient_transfer_lasts_while_the_target_is_catching_up(target_does: s
 
 @pytest.mark.parametrize("target", [4, 9])
 def test_only_voters_can_take_over(target: int) -> None:
-    """3.10: and nothing has changed after the refusal."""
+    """3.10: a transfer to a non-voter is refused, and the leader still accepts proposals."""
     leader = Lone(learners=(4,))
     leader.lead_with_commit()
     with pytest.raises(StepRefused):
@@ -125,15 +125,17 @@ def test_appends_of_an_unknown_leader_are_taken() -> None:
 
 @pytest.mark.parametrize("learner", [False, True])
 def test_a_vote_does_not_ask_for_the_membership(learner: bool) -> None:
-    """4.1: it grants its vote to a candidate that is not part of its latest configuration; also when it thinks that it
-    is none of the voters itself, since its configuration may be old."""
+    """4.1: a server grants its vote to a candidate that is not part of its latest configuration.
+
+    It does so even if it is not a voter in that configuration, which may be out of date.
+    """
     replica = Lone(voters=(2, 3), learners=(1,)) if learner else Lone()
     (reply,) = replica.step(MessageType.VOTE, 7, term=1, index=0, log_term=0)
     assert not reply.reject
 
 
 def test_a_learner_counts_for_nothing() -> None:
-    """4.2.1: new servers are non-voting members: neither votes, nor entries, nor answers to reads count."""
+    """4.2.1: new servers are non-voting members: their votes, acknowledgements and read confirmations do not count."""
     leader = Lone(learners=(4, 5))
     leader.become_candidate()
     leader.step(MessageType.VOTE_REPLY, 4)
@@ -160,7 +162,7 @@ def test_a_learner_counts_for_nothing() -> None:
 
 
 def test_a_learner_never_campaigns() -> None:
-    """4.2.1: not by the timer, not when asked to, not by TimeoutNow."""
+    """4.2.1: a learner does not campaign on an election timeout, on request or on TimeoutNow."""
     replica = Lone(voters=(2, 3), learners=(1,))
     replica.step(MessageType.HEARTBEAT, term=1)
     assert replica.step(MessageType.TIMEOUT_NOW) == []
@@ -172,7 +174,7 @@ def test_a_learner_never_campaigns() -> None:
 
 
 def test_the_leader_lets_its_chosen_one_through() -> None:
-    """4.2.3: requests of a leadership transfer carry a flag: I have permission to disrupt the leader, it told me to."""
+    """4.2.3: the vote requests of a leadership transfer carry a flag that permits them to disrupt the leader."""
     voter = Lone(terms=[1])
     voter.step(MessageType.HEARTBEAT)
     assert voter.step(MessageType.VOTE, 3, term=2, index=1, log_term=1) == []
@@ -203,8 +205,10 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_a_new_leader_waits_for_what_it_found() -> None:
-    """4.1 (the bug in single-server changes): no change before an entry of the own term is committed, as the log may
-    hold a change that is not committed yet."""
+    """4.1 (the bug in single-server changes): a leader accepts no change until it commits an entry of its own term.
+
+    Its log may hold an earlier change that is not yet committed.
+    """
     leader = Lone(terms=[1, 1])
     leader.become_leader()
     change = ConfChange((ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),))
@@ -236,7 +240,7 @@ def test_the_read_index_is_the_commit_index_of_the_round() -> None:
 
 
 def test_an_earlier_round_confirms_nothing_later() -> None:
-    """6.4, step 3: the round must begin after the read was asked."""
+    """6.4, step 3: the round must begin after the read was requested."""
     leader = Lone()
     leader.lead_with_commit()
     (old, _) = leader.tick(1)
@@ -276,7 +280,7 @@ def test_rounds_of_another_term_confirm_nothing() -> None:
 
 
 def test_a_follower_asks_the_leader() -> None:
-    """6.4: followers can help offload: the follower asks the leader for a current readIndex, and reads itself."""
+    """6.4: a follower can offload the leader: it asks for a current readIndex and serves the read itself."""
     replica = Lone(terms=[1])
     with pytest.raises(NotLeader):
         replica.node.read_index(b"r")
@@ -289,7 +293,7 @@ def test_a_follower_asks_the_leader() -> None:
 
 
 def test_a_leader_answers_a_follower() -> None:
-    """6.4: the same round, the same index; the answer goes to who asked."""
+    """6.4: a follower's read uses the same round and index as a local one, and the reply goes to that follower."""
     leader = Lone()
     leader.lead_with_commit()
     (beat, *_) = leader.step(MessageType.READ_INDEX, 3, context=b"r")
@@ -311,7 +315,7 @@ def test_a_single_voter_answers_at_once() -> None:
 
 
 def test_rounds_without_answer_are_bounded() -> None:
-    """6.4: a leader that is cut off collects reads; they share the rounds that there are, and all are answered."""
+    """6.4: reads queued at a partitioned leader share a bounded number of rounds, and all are eventually answered."""
     leader = Lone()
     leader.lead_with_commit()
     for number in range(200):
@@ -342,7 +346,7 @@ def test_a_pre_vote_changes_nothing() -> None:
 
 
 def test_a_pre_vote_is_answered_without_a_trace() -> None:
-    """9.6: the receiver changes neither term nor vote, so it can say yes to several."""
+    """9.6: the receiver changes neither term nor vote, so it can grant several pre-votes."""
     replica = Lone(terms=[1])
     for asker in (2, 3, 2):
         (reply,) = replica.step(MessageType.PRE_VOTE, asker, term=5, index=1, log_term=1)
@@ -353,7 +357,7 @@ def test_a_pre_vote_is_answered_without_a_trace() -> None:
 
 @pytest.mark.parametrize(("index", "log_term", "term"), [(1, 1, 3), (2, 1, 3), (9, 9, 1), (2, 2, 2)])
 def test_a_pre_vote_is_refused_as_a_vote_would_be(index: int, log_term: int, term: int) -> None:
-    """9.6: log not up to date, or no newer term than ours (in which we have voted)."""
+    """9.6: a pre-vote is refused for an outdated log, or for a term no newer than the one the receiver voted in."""
     replica = Lone(terms=[1, 2], term=2, vote=3)
     (reply,) = replica.step(MessageType.PRE_VOTE, 2, term=term, index=index, log_term=log_term)
     assert reply.reject
@@ -361,7 +365,7 @@ def test_a_pre_vote_is_refused_as_a_vote_would_be(index: int, log_term: int, ter
 
 
 def test_a_pre_vote_is_refused_while_a_leader_is_heard() -> None:
-    """9.6: if they have not received heartbeats from a valid leader for at least a baseline election timeout."""
+    """9.6: a server grants a pre-vote only after a baseline election timeout without heartbeats from a valid leader."""
     replica = Lone(terms=[1])
     replica.step(MessageType.HEARTBEAT)
     replica.tick(9)
@@ -371,7 +375,7 @@ def test_a_pre_vote_is_refused_while_a_leader_is_heard() -> None:
 
 
 def test_an_answer_to_an_older_pre_vote_does_not_count() -> None:
-    """9.6: it said yes to another term."""
+    """9.6: a pre-vote granted for another term does not count."""
     replica = Lone(terms=[1])
     replica.node.campaign()
     replica.drain()
@@ -399,7 +403,7 @@ def test_the_leader_sends_before_its_own_disk_is_done() -> None:
 
 
 def test_the_leader_counts_itself_only_when_it_is() -> None:
-    """10.2.1: its own match index is what its disk has."""
+    """10.2.1: the leader's own match index is the last index on its disk."""
     leader = Lone()
     leader.lead_with_commit()
     leader.slow_disk = True
@@ -425,12 +429,12 @@ def test_a_majority_of_followers_commits_without_it() -> None:
     assert leader.node.durable_index == 1
 
 
-# -- what a refused vote tells (not in the thesis; see election.learn_commit)
+# -- learning the commit index from a refused vote (not in the thesis; see election.learn_commit)
 
 
 @pytest.mark.parametrize("term", [1, 2, 3])
 def test_a_refusal_reports_what_is_committed(term: int) -> None:
-    """Of whatever term it is: that an entry is committed is true in all of them. Only if we have that very entry."""
+    """A commit holds in every term, so the refusal's term is irrelevant. The receiver must have that exact entry."""
     replica = Lone(terms=[1, 1, 1], term=2)
     replica.node.campaign()
     replica.drain()
@@ -443,7 +447,7 @@ def test_a_refusal_reports_what_is_committed(term: int) -> None:
 
 
 def test_a_refusal_does_not_move_a_leader() -> None:
-    """It commits by counting, and nothing of its own term can be committed elsewhere before."""
+    """A leader commits only by counting replicas; no other server can commit an entry of its term first."""
     leader = Lone(terms=[1])
     leader.become_leader()
     leader.step(MessageType.VOTE_REPLY, 3, reject=True, commit=1, log_term=1)

@@ -10,7 +10,7 @@ from . import describe
 from .member import Member
 
 ROUNDS_MAX = 200
-"""`stabilize` ends long before; more is a conversation without end."""
+"""Bound on the rounds of `stabilize`. Reaching it means that the message exchange does not terminate."""
 
 
 class Cluster:
@@ -25,7 +25,7 @@ class Cluster:
         return self.members[replica_id]
 
     def take(self, wanted: Callable[[Message], bool]) -> list[Message]:
-        """The waiting messages that are wanted, in the order in which they were sent."""
+        """Remove and return the queued messages that match `wanted`, in the order in which they were sent."""
         found = [message for message in self.network if wanted(message)]
         self.network = [message for message in self.network if not wanted(message)]
         return found
@@ -58,15 +58,15 @@ class Cluster:
         ]
 
     def process(self, replica_id: int) -> list[str]:
-        """Everything that one replica can do without hearing from others. Its disk is fast."""
+        """Process one replica's Readys, applies and writes until none is left, without delivering messages."""
         member = self[replica_id]
         lines: list[str] = []
         while member.node.has_ready() or member.writes or member.applies:
             while member.node.has_ready():
-                # A Ready in which nothing is left to do (what was due turned out to be nothing) says nothing.
+                # Omit a Ready that turned out to be empty.
                 said = self.ready(replica_id)
                 lines += said if len(said) > 1 else []
-            # What was handed out before a snapshot is applied before it is installed.
+            # Entries handed out before a snapshot must be applied before it is installed.
             while member.applies:
                 lines += [f"applied {replica_id}: {line}" for line in member.apply()]
             if member.writes:
@@ -74,7 +74,7 @@ class Cluster:
         return lines
 
     def stabilize(self, ids: list[int]) -> list[str]:
-        """Let these replicas talk until nothing is left to say. Messages to others stay where they are."""
+        """Process and deliver among these replicas until they are idle. Other messages stay queued."""
         lines: list[str] = []
         for _ in range(ROUNDS_MAX):
             said: list[str] = []

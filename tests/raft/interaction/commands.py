@@ -62,7 +62,7 @@ class Environment:
             return [f"{type(refusal).__name__}: {refusal}"]
 
     def run_all(self, script: str) -> list[str]:
-        """A line at a time; everything that was printed."""
+        """Run each line of the script and return the combined output."""
         lines: list[str] = []
         for line in script.strip().splitlines():
             lines += self.run(line.strip())
@@ -165,7 +165,7 @@ class Environment:
     def on_compact(self, arguments: list[str], options: dict[str, str]) -> None:
         self._member(arguments).compact(int(arguments[1]))
 
-    # -- moving on
+    # -- processing and delivery
 
     def on_ready(self, arguments: list[str], options: dict[str, str]) -> list[str]:
         if not self._member(arguments).node.has_ready():
@@ -219,7 +219,7 @@ class Environment:
             found = found[:count]
         return found
 
-    # -- looking
+    # -- inspection
 
     def on_status(self, arguments: list[str], options: dict[str, str]) -> list[str]:
         member = self._member(arguments)

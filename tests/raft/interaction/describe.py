@@ -1,4 +1,4 @@
-"""How messages, entries and Readys look in a transcript. A log position is written index/term."""
+"""Formats messages, entries and Readys for transcripts. A log position is written index/term."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from . import describe
 
 
 class FixedRandom(random.Random):
-    """Lower ids come first: replica 1 waits for exactly the election timeout, 2 for one tick more, ..."""
+    """Orders election timeouts by id: replica 1 waits exactly the election timeout, 2 one tick more, and so on."""
 
     def __init__(self, replica_id: int) -> None:
         super().__init__(0)
@@ -42,7 +42,7 @@ class FixedRandom(random.Random):
 
 @dataclass(slots=True)
 class Apply:
-    """A step of the state machine: entries, or a snapshot that takes the place of everything."""
+    """Input to the state machine: entries, or a snapshot that replaces its state."""
 
     entries: list[Entry] = field(default_factory=list)
     snapshot: SnapshotMeta | None = None
@@ -50,8 +50,10 @@ class Apply:
 
 class Member:
     def __init__(self, config: Config, conf_state: ConfState, founded: int) -> None:
-        """`founded`: what the group starts from (its membership too) is a snapshot at this index. A replica that is
-        added later begins with nothing, so it gets that snapshot, and not a log that does not tell of the founders."""
+        """If `founded` is set, start from a snapshot at that index, which includes the initial membership.
+
+        A replica added later starts empty and so receives that snapshot, not a log that lacks the initial members.
+        """
         self.config = config
         self.log = MemoryLog(conf_state=conf_state)
         if founded:
@@ -64,7 +66,7 @@ class Member:
         self.now_ms = now_ms
         self.writes: deque[Ready] = deque()
         self.applies: deque[list[Entry]] = deque()
-        self.machine: list[str] = []  # what was applied since the flushed state, for the eye
+        self.machine: list[str] = []  # applied since the flushed state; for display only
         self.flushed = self.log.first_index() - 1
         return RawNode(
             self.config,
@@ -87,7 +89,7 @@ class Member:
             self.node.tick(self.now_ms)
 
     def take_ready(self) -> tuple[list[str], list[Message]]:
-        """What it says, and the messages that may leave at once."""
+        """Take one Ready. Return its description and the messages that can be sent immediately."""
         ready = self.node.ready()
         lines = describe.ready(ready, role=self.role)
         if ready.ack is not None:
@@ -97,7 +99,7 @@ class Member:
         return lines, ready.messages
 
     def persist(self) -> list[Message]:
-        """The oldest write becomes durable: what may leave now."""
+        """Make the oldest pending write durable and return the messages that waited for it."""
         ready = self.writes.popleft()
         if ready.snapshot is not None:
             assert not self.applies, "apply what came before the snapshot first"
@@ -112,7 +114,7 @@ class Member:
         return ready.after_append
 
     def apply(self) -> list[str]:
-        """The oldest batch: what changed in the membership."""
+        """Apply the oldest batch and return a line for each membership change."""
         lines = []
         for entry in self.applies.popleft():
             if entry.kind == EntryKind.CONF_CHANGE:
@@ -136,7 +138,7 @@ class Member:
         self.applies.clear()
 
     def lose_after(self, index: int) -> None:
-        """Damage: durable records are gone."""
+        """Simulate corruption: drop the durable entries after `index`."""
         log = self.log
         del log._entries[index + 1 - log.first_index() :]
 

@@ -30,7 +30,7 @@ def rewritten(text: str, run: Callable[[str], list[str]]) -> str:
 
 
 def _commands_and_comments(text: str) -> Iterator[str]:
-    """Without recorded output and the empty line that ends it."""
+    """Yield the transcript's lines, omitting recorded output and the empty line that ends it."""
     in_output = False
     after_command = False
     for line in text.split("\n"):

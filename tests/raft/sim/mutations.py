@@ -5,8 +5,7 @@ that the simulation must detect the actual violation. `profile` stresses the rul
 several times the number needed. Where that is hundreds, the search starts at `first`, just before the first failing
 seed.
 
-Mutations marked "once a bug" reintroduce bugs that the simulation found here. Bugs of real systems come from
-jepsen/bugs.
+Mutations that reproduce bugs of real systems come from jepsen/bugs.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from jepsen.bugs.patch import Edit, Patch, all_applied
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    rule: str  # what is broken
+    rule: str  # the rule that the edits break
     edits: tuple[Patch, ...]
     profile: str
     seeds: int = 100
@@ -209,7 +208,7 @@ _DAMAGE_REPORTED = {
         400,
     ),
     "loss-not-reported-with-the-read": Mutation(
-        "the leader hears of a loss before it answers the read that ends the healing",  # once a bug
+        "the leader hears of a loss before it answers the read that ends the healing",
         (Edit("raft.raw_node:RawNode.read_index", "follower.say_lost(core, message)", "pass"),),
         "damage-unseen",
         2_000,
@@ -363,13 +362,13 @@ _LEASE = {
 
 _LIVENESS = {
     "refusal-tells-nothing": Mutation(
-        "a refused candidate learns what is committed, else a former leader can block every election",  # once a bug
+        "a refused candidate learns what is committed, else a former leader can block every election",
         (Edit("raft.election:learn_commit", "log = core.log", "return"),),
         "demotions",
         1_000,
     ),
     "lower-term-refusal-dropped": Mutation(
-        "what is committed is learned from a refusal of an older term as well: a pre-vote raises no term",  # once a bug
+        "what is committed is learned from a refusal of an older term as well: a pre-vote raises no term",
         (Edit("raft.step:_on_old_term", "election.learn_commit(core, message)", "pass"),),
         "demotions",
         2_000,

@@ -19,8 +19,8 @@ from jepsen.raft_sim.world import run_world
 
 from .mutations import MUTATIONS
 
-_CHUNK = 25  # seeds; small enough that the cores end together, large enough that starting one is nothing
-TRACE_EVENTS = 60  # what a failing run shows
+_CHUNK = 25  # seeds; few enough that the cores finish together, enough to make the startup cost negligible
+TRACE_EVENTS = 60  # events printed for a failing run
 
 
 @dataclass(slots=True)
@@ -54,9 +54,9 @@ class Summary:
 
 
 def run_seeds(first: int, last: int, profile: str = "swarm", mutation: str = "", failures_max: int = 1) -> Summary:
-    """The seeds [first, last], in this process; ends early after `failures_max` failures."""
+    """Run the seeds [first, last] in this process, stopping after `failures_max` failures."""
     summary = Summary()
-    # Worlds are full of cycles; collecting them between runs is much cheaper than again and again within.
+    # Worlds contain many reference cycles. Collecting between runs is much cheaper than repeatedly during them.
     gc.disable()
     try:
         with MUTATIONS[mutation].applied() if mutation else nullcontext():
@@ -81,7 +81,7 @@ def run_seeds(first: int, last: int, profile: str = "swarm", mutation: str = "",
 def run_many(
     first: int, last: int, *, profile: str = "swarm", mutation: str = "", jobs: int = 0, failures_max: int = 1
 ) -> Generator[Summary]:
-    """The seeds [first, last] on `jobs` processes (0 = all cores), chunk by chunk as they are done."""
+    """Run the seeds [first, last] on `jobs` processes (0 = all cores), yielding each chunk's summary as it finishes."""
     jobs = jobs or processors()
     chunks = [(start, min(start + _CHUNK - 1, last)) for start in range(first, last + 1, _CHUNK)]
     if jobs == 1 or len(chunks) == 1:
@@ -96,15 +96,15 @@ def run_many(
 
 @dataclass(slots=True)
 class Verdict:
-    """What the simulation makes of a mutation."""
+    """The result of searching for a seed that detects a mutation."""
 
     mutation: str
-    found: Failure | None  # in the first seed that shows it
-    clean: Summary  # that seed, and those shortly before it, with raft/ as it stands
+    found: Failure | None  # the failure of the first seed that detects it
+    clean: Summary  # that seed and those shortly before it, run without the mutation
 
 
 def judge(name: str) -> Verdict:
-    """Search for the mutation within its seeds; then run the seed that shows it, and some before it, without it."""
+    """Search the mutation's seeds for a failure, then rerun the last seed and some before it without the mutation."""
     mutation = MUTATIONS[name]
     broken = run_seeds(mutation.first, mutation.first + mutation.seeds - 1, mutation.profile, name)
     last = mutation.first + broken.runs - 1
@@ -113,7 +113,7 @@ def judge(name: str) -> Verdict:
 
 
 def judge_all(names: Sequence[str], jobs: int = 0) -> Generator[Verdict]:
-    """All of them on all cores, in the order in which they are done."""
+    """Judge the mutations in parallel, yielding each verdict as it finishes."""
     with pool(jobs or processors()) as processes:
         futures = [processes.submit(judge, name) for name in names]
         for future in as_completed(futures):
@@ -121,7 +121,7 @@ def judge_all(names: Sequence[str], jobs: int = 0) -> Generator[Verdict]:
 
 
 def tail_of(failure: Failure, size: int = TRACE_EVENTS) -> list[str]:
-    """Run it again, the same, and tell its last events."""
+    """Replay the failing run and return its last `size` events."""
     trace = Trace(size)
     with MUTATIONS[failure.mutation].applied() if failure.mutation else nullcontext():
         run_world(failure.seed, failure.profile, trace)
