@@ -27,7 +27,7 @@ def read(node, *operations, shard=SHARD, staleness_ms=LINEARIZABLE):
 
 @contextmanager
 def deaf(node: SimNode) -> Iterator[None]:
-    """It hears nothing, and its connections stay."""
+    """Drop all Raft messages to the node, but keep its connections open."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.host.core, "on_messages", lambda source, messages: None)
         yield
@@ -42,7 +42,7 @@ def value_of(answer: Results | Refused) -> bytes:
 
 @contextmanager
 def probes(world: World) -> Iterator[Counter[str]]:
-    """How many rounds were begun for all groups ("shared") and for one ("alone"), as they arrive."""
+    """Count the ReadIndex probes that nodes receive: for all groups ("shared") and for a single group ("alone")."""
     heard: Counter[str] = Counter()
     with pytest.MonkeyPatch.context() as patch:
         for node in world.nodes.values():

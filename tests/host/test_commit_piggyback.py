@@ -16,8 +16,8 @@ from raft import Entry, EntryKind
 from tests.replica.world import SHARD, World
 
 QUIET = {"tick_ms": 5_000, "heartbeat_ms": 10_000, "election_ms": 60_000}
-"""No heartbeats of the tick disturb the count: the elections of the founding come at once."""
-HOP_SECONDS = 0.02  # more than a message takes
+"""Timers so slow that no heartbeat disturbs the counts. The bootstrap elections do not wait for a timeout."""
+HOP_SECONDS = 0.02  # longer than a message's latency
 
 
 def sent(world: World) -> int:
@@ -26,7 +26,7 @@ def sent(world: World) -> int:
 
 @simulated
 async def test_puts_in_a_row_carry_each_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An append and its answer for each follower and put, and one telling at the end."""
+    """Expect one append and one reply per follower and put, plus one final commit broadcast."""
     monkeypatch.setattr("kvstore.host.pacing.STEADY_COMMITS", 1_000)  # a standby would get fewer appends
     async with World(**QUIET) as world:
         leader = await world.leader()
@@ -54,7 +54,7 @@ async def test_a_follower_hears_soon_of_what_nothing_follows() -> None:
 
 @simulated
 async def test_a_stale_read_does_not_wait_for_the_news() -> None:
-    """It asks the leader for an index, which comes behind the commit index that it rests on."""
+    """The follower asks the leader for a read index, and receives the commit index that it needs before the reply."""
     async with World(**QUIET) as world:
         leader = await world.leader()
         (follower, _) = world.others(leader)
@@ -69,7 +69,7 @@ async def test_a_stale_read_does_not_wait_for_the_news() -> None:
 
 @simulated
 async def test_what_somebody_waits_for_is_reported_at_once() -> None:
-    """The first entry of a term, and a change of the shard; of a write the followers hear later."""
+    """The commit of a term's first entry or of a shard change is broadcast at once; that of a write is deferred."""
     async with World(**QUIET) as world:
         leader = await world.leader()
         news = CommitPiggyback()
@@ -80,7 +80,7 @@ async def test_what_somebody_waits_for_is_reported_at_once() -> None:
         assert news.on_committed(replica, [Entry(term=1, index=2)])
         assert news.on_committed(replica, [write, Entry(term=1, index=2, kind=EntryKind.CONF_CHANGE, data=b"x")])
         (follower, _) = world.others(leader)
-        assert not news.on_committed(follower.replica, [Entry(term=1, index=2)])  # it has nobody to tell
+        assert not news.on_committed(follower.replica, [Entry(term=1, index=2)])  # a follower broadcasts nothing
         assert not news.broadcast()  # another append may follow
         assert news.broadcast() == [replica]
         assert not news

@@ -1,4 +1,4 @@
-"""Flushes of whole hosts in simulation, where the disk has gone bad or something else goes on."""
+"""Flushes on simulated hosts, with damaged disks or concurrent activity."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.replica.world import SHARD, SimNode, World, simulated
 
 
 async def write(node: SimNode, count: int) -> None:
-    """Each an entry of its own."""
+    """Write `count` keys, one log entry each."""
     for number in range(count):
         assert isinstance(await node.mutate(Put(0, b"%d" % number, b"v" * 100)), Results)
 
@@ -26,7 +26,7 @@ async def write(node: SimNode, count: int) -> None:
 @pytest.mark.slow
 @simulated
 async def test_a_flush_is_put_off_while_that_saves_pages() -> None:
-    """For some intervals, while writes come, and not where somebody waits for it."""
+    """The flush is deferred for a few intervals while writes continue, unless something is waiting for it."""
     async with World(nodes=1, flush_interval_ms=10_000) as world:
         (node,) = world.founders
         await world.leader()
@@ -59,7 +59,7 @@ async def test_a_flush_is_put_off_while_that_saves_pages() -> None:
 
 @simulated
 async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
-    """A put does not look at what it replaces. Without it, it can't be told which version of the key this one is."""
+    """A put does not read the record that it replaces, but the flush needs that record to compute the key's version."""
     async with World() as world:
         leader = await world.leader()
         node = world.others(leader)[0]
@@ -85,7 +85,7 @@ async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
 
 @simulated
 async def test_a_damaged_entry_puts_the_compaction_of_its_log_off_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is flushed does not need it. The compaction broke off, and with it whatever the same commit was to tell."""
+    """The flushed state does not need the entry. An aborted compaction must not drop its commit's other callbacks."""
     async with World(nodes=1) as world:
         (node,) = world.founders
         await world.leader()
@@ -112,7 +112,7 @@ async def test_a_damaged_entry_puts_the_compaction_of_its_log_off_and_no_more(mo
 
 @simulated
 async def test_a_flush_writes_nothing_of_a_shard_that_gives_way_to_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its index would not be in the flush: after a crash the same entries would be done again, on what they made."""
+    """The flush would omit the shard's applied index, so a crash would replay entries on top of their own effects."""
     monkeypatch.setattr(flush_module, "LOG_KEEP_BYTES", 2_000)
     async with World() as world:
         leader = await world.leader()
@@ -127,7 +127,7 @@ async def test_a_flush_writes_nothing_of_a_shard_that_gives_way_to_a_snapshot(mo
         mark = node.host.lifecycle.merge_apply.mark
 
         def mark_and_flush(*arguments: Any) -> None:
-            node.log.submit([], nobody_waits)  # what comes now waits for the same commit
+            node.log.submit([], nobody_waits)  # later submissions share one commit
             mark(*arguments)
             assert node.host.flusher.begin()
 

@@ -1,6 +1,6 @@
-"""Disks that hang or are slow: who leads then, and that writes go on.
+"""Leadership moves away from a slow or hung disk, and writes continue.
 
-Method: the real hosts on memory disks; how long a commit takes is turned up while clients write.
+Real hosts run on in-memory disks, whose commit latency is raised while clients write.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ PAUSE_SECONDS = 0.05
 
 @pytest.fixture
 def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For what waits for the disk: a leader on a slow one would soon refuse writes."""
+    """Shrink the memory for unflushed state, so that a leader with a slow disk would soon reject writes."""
     monkeypatch.setattr(environment_module, "MEMTABLE_COMMANDS_MAX", 300)
     monkeypatch.setattr(flush_module, "FLUSH_COMMANDS", 30)
 
 
 class Disks:
-    """Of a world: how long the next commits take, by node."""
+    """Controls the commit latency of each node in a world."""
 
     def __init__(self, world: World) -> None:
         self._seconds = dict.fromkeys(world.nodes, QUICK_SECONDS)
@@ -54,7 +54,7 @@ async def world_with_disks(**options: int) -> AsyncIterator[tuple[World, Disks]]
 
 
 async def write(world: World, seconds: float) -> list[Answer]:
-    """Twenty writes a second, each to the newest leader at that moment; their answers."""
+    """Send 20 writes per second, each to the leader with the highest term, and return the responses."""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     pending = []
@@ -87,7 +87,7 @@ async def give_all(world: World, to: SimNode) -> None:
 @pytest.mark.usefixtures("little_memory")
 @pytest.mark.parametrize("seconds", [HANGS_SECONDS, 3.0])
 def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: float) -> None:
-    """All that it leads, also what nobody writes to."""
+    """The node transfers all its leaderships, including those of idle groups."""
 
     @simulated
     async def body() -> None:
@@ -116,7 +116,7 @@ def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: floa
 
 @pytest.mark.parametrize("seconds", [1.5, 3.0])
 def test_where_all_disks_are_slow_the_leader_stays(seconds: float) -> None:
-    """Writes take as long as the disks do; one leader after the other would make it worse."""
+    """Writes are as slow as the disks. Repeated leader transfers would only make that worse."""
 
     @simulated
     async def body() -> None:
@@ -133,8 +133,10 @@ def test_where_all_disks_are_slow_the_leader_stays(seconds: float) -> None:
 
 @simulated
 async def test_the_leadership_goes_to_a_node_whose_disk_is_well() -> None:
-    """Of four followers one has a disk that hangs as well. It would be the first choice where nobody writes, since all
-    have the same there."""
+    """One of the four followers also has a hung disk.
+
+    In an idle group all followers have the same log, so that follower would otherwise be the first choice.
+    """
     async with world_with_disks(spare=2, more=1) as (world, disks):
         leader = await world.leader()
         await give_all(world, leader)
@@ -153,7 +155,7 @@ async def test_the_leadership_goes_to_a_node_whose_disk_is_well() -> None:
 
 @simulated
 async def test_a_leader_that_the_others_can_not_do_without_stays() -> None:
-    """Two of three disks hang: nothing can be written whoever leads, and it still answers reads."""
+    """With two of three disks hung, no leader could commit a write. The current one still serves reads."""
     async with world_with_disks() as (world, disks):
         leader = await world.leader()
         disks.take(HANGS_SECONDS, [leader, world.others(leader)[0]])

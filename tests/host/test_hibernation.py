@@ -21,7 +21,7 @@ from tests.replica.world import FIRST_MORE, SHARD, Answer, SimNode, World, simul
 
 TIMEOUT_SECONDS = 0.3
 IDLE_SECONDS = 2.0
-"""Enough for everything to fall asleep."""
+"""Long enough for all groups to hibernate."""
 
 
 def running(world: World) -> list[SimNode]:
@@ -41,7 +41,7 @@ def all_asleep(world: World) -> bool:
 
 
 def leader_of(world: World, group: int) -> SimNode | None:
-    """The one of the highest term."""
+    """Return the leader with the highest term, if any."""
     leading = [node for node in running(world) if node.host.leads(group)]
     return max(leading, key=lambda node: replica(node, group).raw.term, default=None)
 
@@ -63,7 +63,7 @@ async def asleep(world: World) -> None:
 
 
 async def spread(world: World) -> None:
-    """Every node leads about as many groups as the others; all sleep."""
+    """Spread the leaderships evenly over the nodes, and wait until all groups hibernate."""
     await asleep(world)
     for group in groups_of(world):
         wanted = world.founders[group % len(world.founders)]
@@ -87,7 +87,7 @@ def value(answer: Answer) -> bytes | None:
     return None if found is None else found.value
 
 
-# -- falling asleep and waking up
+# -- hibernating and waking
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ async def test_work_keeps_a_group_awake_and_no_other() -> None:
 
 @simulated
 async def test_a_group_that_is_read_by_lease_is_not_idle() -> None:
-    """Put to sleep, every few seconds a read would have to wait."""
+    """If the group hibernated, a read would have to wait every few seconds."""
     async with World(read_mode="lease") as world:
         leader = await world.leader()
         for _ in range(20):
@@ -144,7 +144,7 @@ async def test_a_founded_group_needs_no_election_timeout() -> None:
 
 @simulated
 async def test_a_linearizable_read_wakes_none_but_a_leader_that_is_cut_off() -> None:
-    """That one must learn of it, and step down."""
+    """A partitioned leader must wake to detect the partition and step down."""
     async with World() as world:
         leader = await world.leader()
         assert isinstance(await leader.put(b"k", b"v"), Results)
@@ -224,7 +224,7 @@ async def test_groups_fall_asleep_where_messages_get_lost() -> None:
         await asleep(world)
 
 
-# -- nodes come and go
+# -- node failures and restarts
 
 
 @simulated
@@ -277,7 +277,7 @@ async def test_a_dead_node_keeps_nobody_awake_and_is_brought_up_to_date_when_it_
 
 @simulated
 async def test_a_member_that_comes_while_its_leader_falls_asleep_is_not_left_behind() -> None:
-    """Found by the simulation: a new replica was not filled before somebody wrote to its shard."""
+    """Otherwise a new replica would not catch up until the next write to its shard."""
     async with World() as world:
         leader = await world.leader()
         victim = world.others(leader)[0]
@@ -295,7 +295,7 @@ async def test_a_member_that_comes_while_its_leader_falls_asleep_is_not_left_beh
 
 @simulated
 async def test_another_process_at_a_leaders_place_is_noticed_by_its_boot_id() -> None:
-    """It restarts between two looks at its port: nobody ever sees it gone."""
+    """The node restarts between two probes of its port, so no peer ever sees it down."""
     async with World(more=10) as world:
         await spread(world)
         victim = world.founders[1]
@@ -339,7 +339,7 @@ async def test_a_leader_that_is_not_heard_of_is_replaced_in_the_time_of_an_awake
 @pytest.mark.parametrize("one_way", [False, True])
 @simulated
 async def test_a_short_silence_changes_no_leader(one_way: bool) -> None:
-    """What it has woken calls the leaders, which sleep on and would be campaigned against."""
+    """Followers woken by the silence wake their leaders, and so do not campaign against a hibernating leader."""
     async with World(more=30) as world:
         await spread(world)
         before = terms(world)
@@ -363,7 +363,7 @@ async def test_a_short_silence_changes_no_leader(one_way: bool) -> None:
 
 @simulated
 async def test_a_cut_between_a_leader_and_one_member_moves_the_leadership_once() -> None:
-    """The member campaigns in vain, since the third one stands by the leader. The leader then hands over to that."""
+    """The member's campaign fails because the third replica supports the leader, which then transfers to the third."""
     async with World() as world:
         await spread(world)
         leader = leader_of(world, SHARD)
@@ -424,7 +424,7 @@ async def test_a_write_at_a_sleeping_leader_that_was_replaced_is_not_acknowledge
 
 @simulated
 async def test_who_falls_asleep_when_its_leader_was_just_lost_is_woken() -> None:
-    """The leader's last message comes after what tells of its end."""
+    """The leader's last message arrives after the report of its death."""
     async with World() as world:
         await asleep(world)
         leader = leader_of(world, SHARD)
@@ -458,7 +458,7 @@ async def test_a_stopped_leader_wakes_its_members_at_once() -> None:
         await asleep(world)
         old = leader_of(world, SHARD)
         assert old is not None
-        await world.until(lambda: old.host.core.hibernation._ticks % 15 == 3)  # the next repeated call is not soon
+        await world.until(lambda: old.host.core.hibernation._ticks % 15 == 3)  # the next repeated wake-up is far off
         old.replica.fail("a test")
         await asyncio.sleep(0.03)
         for other in world.others(old):
@@ -467,7 +467,7 @@ async def test_a_stopped_leader_wakes_its_members_at_once() -> None:
 
 @simulated
 async def test_a_stopped_leader_on_a_living_node_is_replaced() -> None:
-    """Nothing happens to its node, so only it can tell. That its first call is lost does not matter."""
+    """The node stays up, so only it can notify the followers. Losing its first notification does no harm."""
     async with World() as world:
         await asleep(world)
         old = leader_of(world, SHARD)
@@ -509,7 +509,7 @@ async def test_lease_reads_end_with_the_lease_however_long_it_sleeps() -> None:
 
 @pytest.mark.medium
 def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three hundred groups lose their leader at once, where eight campaigns may begin each 10 ms."""
+    """102 groups lose their leader at once, and a node may start only 4 campaigns every 10 ms."""
     monkeypatch.setattr(campaigns, "CAMPAIGNS_PER_STEP", 4)
     monkeypatch.setattr("kvstore.host.driver.CAMPAIGNS_PER_STEP", 4)
 
@@ -546,7 +546,7 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
 @pytest.mark.medium
 @simulated
 async def test_nobody_campaigns_where_no_quorum_could_answer() -> None:
-    """And all do, in turn, as soon as one could."""
+    """Once a quorum is reachable again, all groups campaign in turn."""
     async with World(more=80) as world:
         await asleep(world)
         node = world.founders[0]
@@ -565,7 +565,7 @@ async def test_nobody_campaigns_where_no_quorum_could_answer() -> None:
 
 @pytest.mark.parametrize("patch", [1, 3])
 def test_few_campaigns_at_a_time_are_enough(patch: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also with groups among them that can't come to a decision: they wait for a peer that does not answer."""
+    """This holds even if some groups cannot finish an election because a peer does not respond."""
     monkeypatch.setattr(campaigns, "IN_FLIGHT_MAX", patch)
 
     @simulated
@@ -594,7 +594,7 @@ def test_few_campaigns_at_a_time_are_enough(patch: int, monkeypatch: pytest.Monk
 def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each of the two replicas that are left refused the other one its vote, and had no turn itself: for ever."""
+    """Otherwise the two remaining replicas deny each other's votes indefinitely, while neither gets to campaign."""
     monkeypatch.setattr(campaigns, "IN_FLIGHT_MAX", 2)
 
     @simulated

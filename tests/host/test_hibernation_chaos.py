@@ -20,7 +20,7 @@ from tests.replica.world import FIRST_MORE, SimNode, World, simulated
 GROUPS = range(FIRST_MORE, FIRST_MORE + 6)
 STEPS = 25
 PROGRESS_SECONDS = 3.0
-"""Five election timeouts of this world, the connections' four seconds of silence aside."""
+"""Five election timeouts in this world, not counting the 4 s that a connection takes to time out."""
 
 
 class Chaos:
@@ -31,7 +31,7 @@ class Chaos:
         self.read_mode = read_mode
         self.acknowledged: dict[int, dict[bytes, bytes]] = {group: {} for group in GROUPS}
         self.stopped = False
-        self.slept = 0  # looks at a group that found it asleep everywhere
+        self.slept = 0  # checks that found a group hibernating on all nodes
 
     @property
     def nodes(self) -> list[SimNode]:
@@ -41,7 +41,7 @@ class Chaos:
         return [node for node in self.nodes if node.running and node.host.leads(group)]
 
     async def write(self, group: int) -> None:
-        """Now and then, to whoever leads; and each write must be seen by the next linearizable read."""
+        """Write to the current leader at intervals. The next linearizable read must see each write."""
         rng = self.world.rng
         number = 0
         while not self.stopped:
@@ -53,7 +53,7 @@ class Chaos:
                 if isinstance(answer, Results):
                     self.acknowledged[group][key] = value
                 else:
-                    self.acknowledged[group].pop(key, None)  # it may be done or not
+                    self.acknowledged[group].pop(key, None)  # the outcome is unknown
                 await self.read(node, group)
             await asyncio.sleep(rng.choice((0.1, 2.0, 4.0)))
 
@@ -117,7 +117,7 @@ class Chaos:
                 assert core.hibernation._is_watched(replica), (node.name, group)
 
     async def finish(self) -> None:
-        """Heal everything, and demand progress."""
+        """Heal all faults and check that every group makes progress."""
         world = self.world
         world.network.heal()
         for node in self.nodes:

@@ -1,4 +1,4 @@
-"""Whole hosts in simulation: what becomes of requests when leaders change, limits are met and replicas come and go."""
+"""Request outcomes on simulated hosts under leader changes, resource limits and membership changes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def value(answer: Answer) -> bytes | None:
 
 @simulated
 async def test_replaced_proposal_is_refused_definitely() -> None:
-    """Another term's entry at its index has been applied: only then is it certain."""
+    """The rejection is definite only once an entry of another term has been applied at the proposal's index."""
     async with World() as world:
         old = await world.leader()
         world.isolate(old)
@@ -56,7 +56,7 @@ async def test_replaced_proposal_is_refused_definitely() -> None:
 
 @simulated
 async def test_proposal_that_the_next_leader_commits_is_acknowledged() -> None:
-    """The followers have it, and only their answers were lost."""
+    """The followers have the entry; only their acknowledgements were lost."""
     async with World() as world:
         old = await world.leader()
         world.network.cut([one.node for one in world.others(old)], [old.node])
@@ -82,7 +82,7 @@ async def test_deadline_of_a_pending_proposal_says_unknown() -> None:
 
 @simulated
 async def test_deposed_leader_gives_up_writes_with_a_session_early() -> None:
-    """Their callers ask again elsewhere, and it is done once. For all others only the applied entry tells."""
+    """Clients can safely retry such writes elsewhere. A write without a session must wait for the applied entry."""
     async with World() as world:
         loop = asyncio.get_running_loop()
         old = await world.leader()
@@ -92,7 +92,7 @@ async def test_deposed_leader_gives_up_writes_with_a_session_early() -> None:
         again = old.mutate(Put(1, b"k", b"2"), timeout_ms=60_000, session=b"s" * 16)
         answer = refused(await again)
         assert (answer.code, answer.definite) == (Code.TIMEOUT, False)
-        assert loop.time() - began < 1.5  # two election timeouts and a little
+        assert loop.time() - began < 1.5  # just over two election timeouts
         new = await world.leader(among=world.others(old))
         assert isinstance(await new.mutate(Put(1, b"k", b"2"), session=b"s" * 16), Results)
         assert not plain.done()
@@ -134,7 +134,7 @@ async def test_every_request_is_answered_at_a_stop_and_later_ones_at_once() -> N
 
 @simulated
 async def test_random_leader_changes_answer_every_write_truly() -> None:
-    """Writers at whoever leads, cuts at random: what was acknowledged is there once, what was refused is not."""
+    """Write to every leader under random partitions. Acknowledged writes apply once, and rejected ones never."""
     async with World(seed=3) as world:
         acknowledged: list[bytes] = []
         unrefused: list[bytes] = []
@@ -230,7 +230,7 @@ async def test_stale_read_reports_an_age_that_is_never_too_young() -> None:
         follower = world.others(leader)[0]
         assert value(await follower.get(b"k", max_staleness_ms=1_000)) == b"1"
         world.isolate(follower)
-        await asyncio.sleep(0.3)  # what was on its way has arrived, or is held
+        await asyncio.sleep(0.3)  # messages in flight have arrived or are held
         before = loop.time()
         assert isinstance(await leader.put(b"k", b"2"), Results)
         await asyncio.sleep(1.0)
@@ -246,7 +246,7 @@ async def test_stale_read_reports_an_age_that_is_never_too_young() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_lease_reads_are_never_old(seed: int) -> None:
-    """The old leader is cut off, and asked all the time while the others elect one and write."""
+    """The partitioned old leader is read continuously while the other nodes elect a new leader and write."""
 
     @simulated
     async def body() -> None:
@@ -256,7 +256,7 @@ def test_lease_reads_are_never_old(seed: int) -> None:
             await asyncio.sleep(0.2)
             rounds = old.environment.metrics.reads_linearizable
             local = old.get(b"k")
-            assert local.done()  # no round: by the lease
+            assert local.done()  # served by the leader lease, without a ReadIndex round
             assert old.environment.metrics.reads_linearizable == rounds + 1
             world.isolate(old)
             written = False
@@ -276,7 +276,7 @@ def test_lease_reads_are_never_old(seed: int) -> None:
     body()
 
 
-# -- replicas that come, go and fail
+# -- replica addition, removal and failure
 
 
 async def _remove(world: World, name: str) -> None:
@@ -300,9 +300,9 @@ async def test_removed_replica_is_destroyed_and_never_rises_again() -> None:
         replica_id = gone.replica.replica_id
         await _remove(world, gone.name)
         await world.until(lambda: gone.replica.removed)
-        await asyncio.sleep(2.0)  # its vote may still be needed by a member that crashes now
+        await asyncio.sleep(2.0)  # its vote may still be needed if a member crashes now
         assert SHARD in gone.host.core.replicas
-        gone.replica.removed_at_ms = -(10**9)  # as if it were long ago (flushes are an hour apart here)
+        gone.replica.removed_at_ms = -(10**9)  # backdate the removal (flushes are an hour apart here)
         await world.until(lambda: SHARD not in gone.host.core.replicas)
         assert gone.host.core.tombstones == {SHARD: replica_id}
         await asyncio.sleep(0.1)
@@ -312,7 +312,7 @@ async def test_removed_replica_is_destroyed_and_never_rises_again() -> None:
         gone.host.lifecycle.admit(SHARD, replica_id)
         await asyncio.sleep(1.0)
         assert SHARD not in gone.host.core.replicas
-        await _add(world, gone)  # as a new replica it may
+        await _add(world, gone)  # the node may rejoin as a new replica
         assert gone.replica.replica_id > replica_id
         assert gone.replica.replica_id in _voters(leader)
 
@@ -326,8 +326,10 @@ def _unflushed(node: SimNode) -> int:
 async def test_a_range_with_many_unflushed_keys_is_flushed_before_it_is_forgotten(
     monkeypatch: pytest.MonkeyPatch, disk_full: bool
 ) -> None:
-    """To forget 100,000 at once would hold the loop up for 60 ms. A full disk has no room for the flush, and what is
-    deleted makes some."""
+    """Dropping 100,000 unflushed keys at once would block the event loop for 60 ms.
+
+    A full disk is the exception: it has no room for the flush, and the deletion frees space.
+    """
     monkeypatch.setattr(MemoryStateStore, "forgotten_at_once", 2)
     async with World() as world:
         leader = await world.leader()
@@ -353,7 +355,7 @@ async def test_a_range_with_many_unflushed_keys_is_flushed_before_it_is_forgotte
 
 @simulated
 async def test_a_replica_that_leaves_is_gone_without_the_collector() -> None:
-    """Its fifty objects would hold the loop up when they are found at last, with those of all others that left."""
+    """Each removed replica would leave 50 objects to the garbage collector, whose pass would block the event loop."""
 
     def held() -> int:
         return sum(type(one) in (Replica, RawNode, ShardState) for one in gc.get_objects())
@@ -376,8 +378,11 @@ async def test_a_replica_that_leaves_is_gone_without_the_collector() -> None:
 
 @simulated
 async def test_two_additions_to_a_node_are_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The second one looks before the first is applied, and waits until it is: what the last leader had proposed, a new
-    one finds in its log. A shard with two replicas on a node ended each placement driver that heard of it."""
+    """The second addition checks the members before the first is applied, and then waits for it.
+
+    This happens when a new leader finds its predecessor's proposal in its log. A shard with two replicas on one node
+    would crash every placement driver that learned of it.
+    """
     async with World(nodes=3, spare=1) as world:
         leader, new = await world.leader(), world.nodes["d"]
         first, second = [ReplicaChange(leader.host, SHARD, timeout_seconds=10) for _ in range(2)]
@@ -395,8 +400,11 @@ async def test_two_additions_to_a_node_are_one(monkeypatch: pytest.MonkeyPatch) 
 
 @simulated
 async def test_a_learner_whose_node_is_gone_gets_no_vote() -> None:
-    """It has all that there is, and died. With its vote the joint change would have no majority to end with, and the
-    shard would take no write until it is back."""
+    """The learner catches up and then crashes.
+
+    If it were promoted, no majority could leave the joint configuration, and the shard would accept no writes until the
+    node returned.
+    """
     async with World(nodes=1, spare=1) as world:
         leader, new = await world.leader(), world.nodes["b"]
         await ReplicaChange(leader.host, SHARD, timeout_seconds=10).add_learner(new.node)
@@ -418,7 +426,7 @@ async def test_a_learner_whose_node_is_gone_gets_no_vote() -> None:
 
 @simulated
 async def test_new_replica_survives_a_snapshot_of_before_its_addition() -> None:
-    """The changes between that snapshot and its addition are of a time when it was no member yet."""
+    """The configuration changes between the snapshot and its addition omit the replica, but do not remove it."""
     async with World(nodes=3, spare=1) as world:
         leader = await world.leader()
         leader.host.flusher.begin()
@@ -426,7 +434,7 @@ async def test_new_replica_survives_a_snapshot_of_before_its_addition() -> None:
         flushed = leader.states.shards()[SHARD].applied_index
         gone = world.others(leader)[0]
         await _remove(world, gone.name)
-        for number in range(12):  # so much that the removal and the addition come in different messages
+        for number in range(12):  # enough data to put the removal and the addition in different messages
             assert isinstance(await leader.put(b"%d" % number, b"v" * 900_000), Results)
         new = world.nodes["d"]
         await _add(world, new)
@@ -456,14 +464,14 @@ async def test_failed_assertion_while_applying_stops_only_that_replica(monkeypat
         for late in (leader.put(b"k", b"v"), leader.get(b"k")):
             assert refused(await late).code == Code.UNAVAILABLE
         new = await world.leader(among=world.others(leader))
-        assert value(await new.get(b"k")) == b"v"  # committed all the same
+        assert value(await new.get(b"k")) == b"v"  # committed regardless
         assert not leader.host.core.replicas[1].failed
         assert leader.host.core.role_counts()["failed"] == 1
 
 
 @simulated
 async def test_failed_assertion_in_a_tick_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An event loop would log it and never tick again: a node that looks alive."""
+    """The event loop would only log the error and stop ticking, leaving a node that appears alive."""
     async with World() as world:
         node = await world.leader()
         error = AssertionError("made up")
@@ -500,12 +508,12 @@ async def test_damaged_replica_does_not_vote_until_it_is_healed() -> None:
         await damaged.boot()
         assert damaged.replica.raw.barred
         await asyncio.sleep(5.0)
-        assert not world.leaders(among=[damaged, other])  # the only vote that `other` could get is barred
+        assert not world.leaders(among=[damaged, other])  # the only possible voter for `other` is barred
         world.network.heal()
         await world.until(lambda: not damaged.replica.raw.barred)
         await world.until(lambda: damaged.log.groups()[SHARD].damaged_at == 0)
         assert not damaged.replica.healing.damaged
-        await asyncio.sleep(0.1)  # until that is durable
+        await asyncio.sleep(0.1)  # let the cleared mark become durable
         await damaged.crash()
         await damaged.boot()
         assert not damaged.replica.raw.barred
@@ -551,7 +559,10 @@ async def test_follower_that_was_away_for_long_gets_a_snapshot(monkeypatch: pyte
 def test_a_replica_that_is_removed_under_a_snapshot_goes_behind_it(
     breaks_off: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member's answer to a request for a vote of before. With the replica gone, the next chunk ended the node."""
+    """The removal notice is a member's reply to an earlier vote request.
+
+    If the replica were destroyed at once, the next snapshot chunk would crash the node.
+    """
     monkeypatch.setattr(flush_module, "LOG_KEEP_BYTES", 1_000)
 
     @simulated

@@ -24,7 +24,7 @@ WRITES = 40
 
 @pytest.fixture
 def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Operations executed in each turn of any node in which there were some."""
+    """Record the number of operations applied in each iteration of any node, omitting iterations with none."""
     counted: list[int] = []
     apply = HostCore.apply
 
@@ -47,12 +47,12 @@ async def test_what_a_turn_leaves_is_executed_in_the_next_ones(
     async with World() as world:
         leader = await world.leader()
         world.isolate(leader)
-        world.network.heal()  # whoever was cut off is behind by many entries at once
+        world.network.heal()  # a partitioned node falls many entries behind at once
         writes = []
         for number in range(WRITES):
             writes.append(leader.mutate(Put(0, b"k%d" % number, b"v"), Put(0, b"last", b"%d" % number)))
             await asyncio.sleep(0)
-            await asyncio.sleep(0)  # an entry for each
+            await asyncio.sleep(0)  # one entry per write
         read = leader.get(b"last")
         answers = await asyncio.gather(*writes)
         assert all(isinstance(answer, Results) for answer in answers)
@@ -88,7 +88,7 @@ async def test_nobody_is_starved(turns: list[int], monkeypatch: pytest.MonkeyPat
 
 @simulated
 async def test_a_turn_ends_when_its_time_is_over(turns: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """However few operations that were: what they need may have to come from a slow disk."""
+    """The time limit applies even after few operations, since each may have to read from a slow disk."""
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 1)
     monkeypatch.setattr(apply_module, "APPLIED_PER_ITERATION_MAX", 1_000)
     ticks = itertools.count()
@@ -117,7 +117,7 @@ async def test_a_range_counts_by_its_keys(turns: list[int], monkeypatch: pytest.
 
 @simulated
 async def test_reads_that_take_long_are_answered_turn_by_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Scans of many callers share a round: whoever has been answered need not wait for the others."""
+    """Scans of many clients share a ReadIndex round, but each response is sent without waiting for the other scans."""
     monkeypatch.setattr(read_path, "SLICE_SECONDS", -1.0)
     async with World(nodes=1) as world:
         node = await world.leader()

@@ -1,4 +1,4 @@
-"""What is noticed of other nodes, and in which order campaigns begin: tables, no hosts."""
+"""Peer liveness tracking and campaign order, tested with tables and without hosts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UP, GONE, HEARD, QUIET = "up", "gone", "heard", "quiet"
 
 
 class Watched:
-    """One node, as another one sees it."""
+    """One node's view of a peer's liveness."""
 
     def __init__(self) -> None:
         self.liveness = Liveness(silent_ticks_max=3)

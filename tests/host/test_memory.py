@@ -133,7 +133,7 @@ async def test_the_budget_limits_what_is_in_flight_to_a_stalled_follower():
         leader = await world.leader()
         follower = world.others(leader)[0]
         follower.disk.latency = lambda: 30.0
-        await asyncio.sleep(2)  # for the peers' vitals, which tell the leader how many share the follower's memory
+        await asyncio.sleep(2)  # the peers' vitals tell the leader how many share the follower's memory
         for _ in range(100):
             await leader.put(b"k", bytes(100_000))
         half = follower.environment.memory.batch_bytes_max // 2

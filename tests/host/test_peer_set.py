@@ -22,7 +22,7 @@ class State:
 
 
 def state(group: int, nodes: str, learners: str = "") -> State:
-    """Nodes are letters; this one is `a`."""
+    """Each letter names a node. The local node is `a`."""
     roles = [(node, ReplicaRole.VOTER) for node in nodes] + [(node, ReplicaRole.LEARNER) for node in learners]
     replicas = tuple(Replica(node, number, role) for number, (node, role) in enumerate(roles, 1))
     return State(ShardDescriptor(group, 1, b"a", b"b", 1, 1, replicas))

@@ -1,6 +1,6 @@
-"""Rounds of reads: whom they are put to, how fast they are repeated, and that whose answer counts is a quorum's.
+"""ReadIndex rounds: which peers are asked, how soon a round is retried, and that only a quorum confirms it.
 
-Method: hosts on the virtual loop; what they say to each other is counted, or kept from one of them.
+Hosts run on virtual time. The tests count their messages, or drop those to one host.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Take = Callable[[str, list[GroupMessage]], None]
 
 
 def is_round(envelope: GroupMessage) -> bool:
-    """Of the shard alone, or one that it shares with others."""
+    """Whether the message is a ReadIndex probe for SHARD, alone or shared with other groups."""
     message = envelope.message
     if message.type != MessageType.HEARTBEAT:
         return False
@@ -38,7 +38,7 @@ def is_round(envelope: GroupMessage) -> bool:
 
 @contextmanager
 def heard_by(nodes: Iterable[SimNode]) -> Iterator[list[tuple[str, MessageType]]]:
-    """(node, type) of each round for the shard that reaches one of them."""
+    """Record (node, message type) for each ReadIndex probe for SHARD that reaches one of `nodes`."""
     rounds: list[tuple[str, MessageType]] = []
     with pytest.MonkeyPatch.context() as patch:
         for node in nodes:
@@ -58,7 +58,7 @@ def heard_by(nodes: Iterable[SimNode]) -> Iterator[list[tuple[str, MessageType]]
 
 
 async def ready(world: World) -> SimNode:
-    """A leader on which a key is stored, right after a heartbeat: the next one is a while away."""
+    """Store a key and return the leader just after a heartbeat, so that the next heartbeat is not due soon."""
     leader = await world.leader()
     assert isinstance(await leader.put(b"k", b"v"), Results)
     await asyncio.sleep(0.1)
@@ -79,7 +79,7 @@ async def test_as_few_are_asked_as_make_a_quorum(nodes: int, asked: int) -> None
 
 
 class Five:
-    """A replica that leads a group of five, as far as the choice looks at it."""
+    """A stub leader of a five-member group, with only what peer selection needs."""
 
     def __init__(self, group: int, liveness: Liveness) -> None:
         self.group = group
@@ -122,7 +122,10 @@ async def test_reads_of_one_turn_share_a_round() -> None:
 
 @simulated
 async def test_who_does_not_answer_is_passed_over() -> None:
-    """The first read waits a moment for it, and is answered by the other one; the next read does not wait."""
+    """The first read waits briefly for the silent peer, then the other peer confirms it.
+
+    The next read does not wait.
+    """
 
     async with World(heartbeat_ms=200, election_ms=1_000, tick_ms=50) as world:
         leader = await ready(world)
@@ -154,7 +157,7 @@ async def test_without_a_quorum_nothing_is_answered() -> None:
 
 @simulated
 async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads_come() -> None:
-    """New reads wait while rounds are in progress: each look found some that were due, and had set up two more."""
+    """New reads wait while rounds are in flight. A check that finds them due must not schedule two more checks."""
     async with World() as world:
         leader = await ready(world)
         world.isolate(leader)
@@ -165,7 +168,7 @@ async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads
             nonlocal looks
             looks += 1
             assert looks < 1_000
-            leader.host.core.read_rounds.want(leader.host.core.replicas[SHARD])  # as a read does that can't begin
+            leader.host.core.read_rounds.want(leader.host.core.replicas[SHARD])  # like a read that cannot start
             look()
 
         with pytest.MonkeyPatch.context() as patch:
@@ -177,7 +180,7 @@ async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads
 
 @simulated
 async def test_a_read_sees_what_was_answered_before_it_began() -> None:
-    """Writes and reads in turns, while the leadership moves: each read finds the last acknowledged value."""
+    """Alternate writes and reads during leader transfers. Each read must return the last acknowledged value."""
 
     async with World(seed=3) as world:
         for number in range(60):

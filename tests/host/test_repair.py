@@ -1,4 +1,4 @@
-"""The scrub finds damage that nobody reads, and the repair keeps the shard serving and its last copy whole."""
+"""The scrub finds damage in unread records, and the repair keeps the shard serving and its last copy intact."""
 
 import asyncio
 import contextlib

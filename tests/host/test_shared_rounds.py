@@ -1,6 +1,6 @@
-"""Rounds of reads that all groups share: how few messages they take, and that none is answered by who leads no more.
+"""ReadIndex rounds shared by all groups take few messages, and never let a deposed leader serve a read.
 
-Method: hosts on the virtual loop, with some groups more; what they say to each other is counted, or kept from one.
+Hosts with extra groups run on virtual time. The tests count their messages, or drop those to one host.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ async def test_a_group_that_is_only_read_sleeps() -> None:
 
 @simulated
 async def test_who_was_replaced_and_does_not_know_it_answers_nothing() -> None:
-    """Its timers stand still, and it hears the answers to its questions and nothing else."""
+    """The old leader's ticks are stopped, and it receives only the messages of shared ReadIndex rounds."""
     async with World(seed=2) as world:
         old = await world.leader()
         await old.put(b"k", b"old")

@@ -16,7 +16,7 @@ from tests.replica.world import World
 
 
 def hold_up_messages(world, nodes):
-    """No message reaches the nodes, and every transport says that a slow one is the cause."""
+    """No message reaches the nodes, and every transport reports a slow message as the cause."""
     stack = ExitStack()
     patch = stack.enter_context(pytest.MonkeyPatch.context())
     counter = itertools.count(1)

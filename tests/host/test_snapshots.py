@@ -1,6 +1,6 @@
-"""Snapshots between nodes, where more goes on at their two ends than the stream itself.
+"""Snapshot transfers with concurrent activity on the sender or the receiver.
 
-Method: a stream that is held up to some seconds on virtual time, and what is to happen meanwhile.
+The stream is throttled to last several seconds of virtual time, during which the test triggers other events.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ MORE = 30
 
 @simulated
 async def test_a_sender_that_was_rebuilt_and_leads_again_hears_of_the_stream_that_it_had_begun() -> None:
-    """It begins no second one to the same replica. Unless it learns of the end of the first, that one gets nothing."""
+    """A leader sends a replica one snapshot at a time, so the replica stalls unless the first one is seen to end."""
     async with World(spare=1, flush_interval_ms=100) as world:
         leader = await world.leader()
         newcomer = world.nodes["d"]
@@ -45,7 +45,7 @@ async def test_a_sender_that_was_rebuilt_and_leads_again_hears_of_the_stream_tha
         other.replica.raw.transfer_leader(leader.replica.replica_id)
         other.host.mark(other.replica)
         await world.until(lambda: leader.replica.leads is not None)
-        await newcomer.crash()  # or it would say nothing to the leader before the stream has ended
+        await newcomer.crash()  # otherwise it would not contact the leader until the stream ends
         await newcomer.boot()
         place = newcomer.replica.replica_id
         await world.until(lambda: leader.replica.raw.status().progress[place].pending_snapshot > 0)
@@ -56,8 +56,10 @@ async def test_a_sender_that_was_rebuilt_and_leads_again_hears_of_the_stream_tha
 
 @simulated
 async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While 2 MB are on their way, and while the receiver works off what came meanwhile, the log is kept for it. It is
-    never longer than the data, and short again afterwards."""
+    """The leader retains its log while it sends the 2 MB snapshot and while the receiver catches up.
+
+    The log never grows larger than the data, and is compacted again afterwards.
+    """
     monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 20_000)
     monkeypatch.setattr(flush, "SNAPSHOT_LOG_KEEP_BYTES", 100_000)
     monkeypatch.setattr(replica_factory, "Config", partial(Config, append_bytes_max=10_000, inflight_bytes_max=20_000))
@@ -91,7 +93,7 @@ async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monke
 @pytest.mark.slow
 @simulated
 async def test_a_snapshot_that_is_overtaken_by_the_log_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More is written than there was, long before it is through: its receiver would need another one at once."""
+    """The log outgrows the shard long before the transfer ends, so the receiver would need another snapshot at once."""
     monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 20_000)
     monkeypatch.setattr(flush, "SNAPSHOT_LOG_KEEP_BYTES", 100_000)
     async with World(spare=1, flush_interval_ms=100) as world:
@@ -112,8 +114,10 @@ async def test_a_snapshot_that_is_overtaken_by_the_log_is_given_up(monkeypatch: 
 
 @simulated
 async def test_many_snapshots_take_turns_on_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node sends and takes in dozens while shards move. Each has a short step to do whenever the loop comes round:
-    all of them at once would hold it for as long as all steps together."""
+    """A node sends and receives dozens of snapshots while shards move.
+
+    If each ran its short step in every iteration, the event loop would be blocked for the sum of all steps.
+    """
     async with World(spare=1, more=MORE) as world:
         newcomer = world.nodes["d"]
         steps, busy = Counter[str](), set[str]()

@@ -1,7 +1,7 @@
-"""The child of a split where the parent's replica is late, gone, or was flushed long ago: nothing is created twice,
-nothing that was voted is forgotten, and no two replicas of a node ever claim one key.
+"""Applying a split when the parent's replica is lagging, removed, or was last flushed long ago.
 
-Method: one situation each, brought about by a node that is deaf for one group, on virtual time.
+No replica is created twice, no vote is forgotten, and no two replicas on a node ever own the same key. Each test sets
+up one scenario on virtual time, by dropping one group's messages to a node.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from tests.state.fake_store import replicated
 
 
 def same_state(*nodes: SimNode, shard: int = CHILD) -> bool:
-    """Whether every one of them has the shard, with the same state."""
+    """Whether all the nodes have the shard, with identical state."""
     states = [one.state if (one := replica_of(node, shard)) is not None else None for node in nodes]
     return (
         len({None if state is None else replicated(state.image()).meta for state in states} | {None}) == 2
@@ -60,7 +60,7 @@ async def write_some(world: World, shard: int, *, version: int = 2, count: int =
 
 @simulated
 async def test_child_of_a_parent_that_is_behind_waits_and_keeps_its_vote() -> None:
-    """The child's leader has an empty replica made, which votes; its snapshot must wait for the parent's split."""
+    """The child's leader causes an empty replica to be created. It votes, but its snapshot must wait for the split."""
     async with World() as world:
         leader = await filled(world)
         late = next(node for node in world.nodes.values() if node is not leader)
@@ -76,7 +76,7 @@ async def test_child_of_a_parent_that_is_behind_waits_and_keeps_its_vote() -> No
             assert first is not None
             rest = next(node for node in world.nodes.values() if node not in (late, first))
             await first.crash()
-            await world.until(lambda: rest.host.leads(CHILD))  # by the vote of the empty one
+            await world.until(lambda: rest.host.leads(CHILD))  # needs the empty replica's vote
             term = empty.raw.term
             voted, _ = empty.log.initial_state()
             assert (voted.term, voted.vote) == (term, rest.host.core.replicas[CHILD].replica_id)
@@ -97,8 +97,10 @@ async def test_child_of_a_parent_that_is_behind_waits_and_keeps_its_vote() -> No
 
 @simulated
 async def test_replica_added_again_waits_until_the_split_is_flushed() -> None:
-    """Its snapshot is durable at once. Were the parent's flushed state still the whole shard's, a crash would bring
-    back a parent that writes over it."""
+    """The new replica's snapshot is durable at once.
+
+    If the parent's flushed state still covered the whole range, a crash would restore a parent that overwrites it.
+    """
     async with World() as world:
         leader = await filled(world)
         await split_at(leader, b"m", CHILD)
@@ -143,12 +145,12 @@ async def test_removed_child_is_not_recreated_by_the_parents_replay() -> None:
         assert node.host.core.tombstones[CHILD] == removed.replica_id
         await world.until(lambda: same_state(*world.nodes.values(), shard=SHARD))
         assert replica_of(node, CHILD) is None
-        # The replay's writes from before the split are deleted with the range.
+        # Replayed writes from before the split are deleted with the range.
         await world.until(lambda: not node.states.scan(b"\0\0\0\1m", b"\0\0\0\2", limit=10, bytes_max=1_000)[0])
 
 
 async def cut_off_the_log(world: World, leader: SimNode) -> None:
-    """Who is away now will need a snapshot of the parent, from behind the split."""
+    """Compact the parent's log, so that a node that is down now will need a snapshot from after the split."""
     for number in range(60):
         answer = await mutate_shard(leader, Put(0, b"b%d" % number, b"v" * 100), shard=SHARD, version=2)
         assert isinstance(answer, Results)
@@ -161,10 +163,13 @@ async def cut_off_the_log(world: World, leader: SimNode) -> None:
 
 @pytest.mark.parametrize("away_from", ["before the split", "behind it", "behind it, with a damaged log"])
 def test_parent_healed_by_a_snapshot_from_behind_the_split(away_from: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Away since before: what the parent held of the child's range is deleted, and the child comes by a snapshot, too.
-    Away since behind it, before a flush: the child's identity proves that the split is committed, so the child is
-    created again before the parent's snapshot comes. With the split's entry lost, the child's log has no state to go on
-    from: it is healed by its leader, and has no vote until then."""
+    """A node returns after the parent's log has been compacted past the split.
+
+    If it went down before the split, the parent's data in the child's range is deleted, and the child also gets a
+    snapshot. If it went down after the split but before a flush, the child's identity proves that the split is
+    committed, so the child is recreated before the parent's snapshot arrives. If the split entry is lost too, the
+    child's log has no base state: the child cannot vote until its leader has repaired it.
+    """
     monkeypatch.setattr(flush_module, "LOG_KEEP_BYTES", 1_000)
 
     @simulated
@@ -201,7 +206,7 @@ def test_parent_healed_by_a_snapshot_from_behind_the_split(away_from: str, monke
 
 @simulated
 async def test_lease_mode_lets_the_child_be_led_at_once() -> None:
-    """Nobody can have promised a lease to a leader of a group that has just come into being."""
+    """A newly created group has no earlier leader lease to wait out."""
     async with World(read_mode="lease") as world:
         leader = await filled(world)
         await split_at(leader, b"m", CHILD)
@@ -230,7 +235,7 @@ async def test_learner_of_the_parent_is_one_of_the_child() -> None:
 
 @simulated
 async def test_newcomer_to_the_parent_has_no_child() -> None:
-    """What is sent to it is the parent as it is now, flushed for that purpose, not the whole shard from before."""
+    """The leader flushes first, so the snapshot holds the current parent and not the whole shard before the split."""
     async with World(spare=1) as world:
         leader = await filled(world)
         assert leader.host.flusher.begin()
@@ -249,8 +254,11 @@ async def test_newcomer_to_the_parent_has_no_child() -> None:
 
 @pytest.mark.parametrize("late_for", [SHARD, CHILD])
 def test_replay_of_the_parent_finds_the_range_of_a_child_that_went_since(late_for: int) -> None:
-    """Removed and added again, before the split is applied or behind it. Were its range deleted before the next flush,
-    a delete that is replayed would find nothing and raise no revision: this replica would count on from another one."""
+    """The child's replica is removed and added again, before or after the node applies the split.
+
+    If its range were deleted before the next flush, a replayed delete would find no key and not raise the revision, so
+    this replica's revisions would diverge.
+    """
 
     @simulated
     async def body() -> None:
@@ -282,8 +290,10 @@ def test_replay_of_the_parent_finds_the_range_of_a_child_that_went_since(late_fo
 
 @simulated
 async def test_range_of_an_unwanted_child_is_not_deleted_under_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Removed and added again, its snapshot may be on the disk, and its sessions still be loaded, when the tick comes
-    that deletes what the parent's split has left."""
+    """The child's replica is removed and added again.
+
+    Its snapshot may be on disk, with sessions still loading, when a tick deletes the data left by the parent's split.
+    """
     async with World() as world:
         leader = await filled(world)
         late = next(node for node in world.nodes.values() if node is not leader)
@@ -320,7 +330,7 @@ async def test_range_of_an_unwanted_child_is_not_deleted_under_its_snapshot(monk
 
 @simulated
 async def test_of_two_snapshots_that_overlap_and_come_at_once_the_second_is_refused() -> None:
-    """The first one's range is on the disk as incomplete only after a commit of the log."""
+    """The first snapshot's range is marked incomplete on disk only after a log commit."""
     async with World(spare=1) as world:
         spare = world.nodes["d"]
         ended = asyncio.Event()

@@ -17,12 +17,12 @@ from tests.replica.world import SimNode
 
 WAIT_SECONDS = 1.0
 LOOK_SECONDS = 0.0005
-"""Half of what a commit takes: no step that waits for the disk is missed."""
+"""Half the commit latency, so that polling misses no step that waits for the disk."""
 ENTRIES_BYTES_MAX = 1 << 20
 
 
 def _awaits_split(node: SimNode) -> bool:
-    """It is in a log here, and not applied."""
+    """Whether a log on this node holds an unapplied split."""
     return any(_holds_split(replica) for replica in node.host.core.replicas.values())
 
 
@@ -48,7 +48,7 @@ def _has_unflushed_whole(node: SimNode) -> bool:
 
 
 def _destroys(node: SimNode) -> bool:
-    """A tombstone is durable, and data still there."""
+    """Whether a replica's tombstone is durable while its data still exists."""
     host = node.host
     return any(
         group in host.core.tombstones and group not in host.snapshots.incoming for group in node.states.incomplete()
@@ -56,7 +56,7 @@ def _destroys(node: SimNode) -> bool:
 
 
 def _outruns_log(node: SimNode) -> bool:
-    """A snapshot is whole on the disk, and the log there still ends before it."""
+    """Whether a snapshot is complete on disk while the durable log still ends before its index."""
     flushed = node.states.shards()
     return any(
         replica.group in flushed and replica.raw.durable_index < flushed[replica.group].applied_index
@@ -79,7 +79,10 @@ STEPS: Mapping[str, Callable[[SimNode], bool]] = {
 
 
 class Ambush:
-    """Of one storm. `aim`: a step. `crash`: as that storm does it, which tells `note`."""
+    """Crash targeting for one storm.
+
+    `aim` names the step. `crash` is the storm's crash function, which calls `note`.
+    """
 
     def __init__(self, aim: str, rng: random.Random, crash: Callable[[SimNode], Awaitable[None]]) -> None:
         self.aim = aim
@@ -92,11 +95,11 @@ class Ambush:
         return self.struck[self.aim] > 0
 
     def note(self, node: SimNode) -> None:
-        """It crashes now."""
+        """Record the steps that the node is in as it crashes."""
         self.struck.update(step for step, is_at in STEPS.items() if is_at(node))
 
     async def strike(self, nodes: Collection[SimNode]) -> None:
-        """What has just begun is cut off on one of the nodes, which comes back soon. Not while another one is down."""
+        """Crash a node during the operation just started, and restart it soon. Does nothing if a node is down."""
         if not all(node.running for node in nodes):
             return
         victim = await self._victim(list(nodes))
@@ -105,7 +108,7 @@ class Ambush:
         await victim.boot()
 
     async def _victim(self, nodes: Sequence[SimNode]) -> SimNode:
-        """Mostly one that comes to the step, if one does soon; now and then anybody, at any moment."""
+        """Usually pick a node that soon reaches the target step, if any. Sometimes pick any node at a random moment."""
         if self._rng.random() < 0.3:
             await asyncio.sleep(self._rng.choice((0.0, 0.005, 0.03)) * self._rng.random())
             return self._rng.choice(nodes)

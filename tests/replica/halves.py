@@ -12,7 +12,7 @@ from tests.replica.world import SHARD, SimNode, World
 
 
 async def halves(world: World) -> tuple[SimNode, Mergers]:
-    """SHARD [.., m) and CHILD [m, ..), both led by the node that is given, with what `filled` has put there."""
+    """Split the `filled` shard into SHARD [.., m) and CHILD [m, ..). The returned node leads both."""
     leader = await filled(world)
     assert isinstance(await split_at(leader, b"m", CHILD), Results)
     await both_led(world)
@@ -28,7 +28,7 @@ def is_whole(world: World, *, among: list[SimNode] | None = None) -> bool:
 
 
 async def assert_whole(world: World, version: int, **values: bytes) -> None:
-    """Every node has one shard and no trace of the other; its leader reads these values."""
+    """Check that every node has the merged shard and no trace of the source, and that the leader returns `values`."""
     await world.until(lambda: is_whole(world) and leader_of(world, SHARD) is not None)
     check_ranges(world)
     leader = leader_of(world, SHARD)
@@ -57,7 +57,7 @@ def prepare(world: World, *, target: int = SHARD, source: int = CHILD) -> Prepar
 
 
 async def freeze(world: World, mergers: Mergers, *, target: int = SHARD, source: int = CHILD) -> SimNode:
-    """The source is frozen, and stays so until nothing is `delayed` any more."""
+    """Freeze the source. It stays frozen until `mergers.delayed` is cleared."""
     mergers.delayed = {"take_in", "bar_merge"}
     node = leader_of(world, source)
     assert node is not None

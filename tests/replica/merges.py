@@ -15,7 +15,7 @@ from tests.replica.world import SimNode, World
 
 
 class MergingNode:
-    """What a MergeAdmin is lent by its node."""
+    """The node services that a MergeAdmin needs."""
 
     def __init__(self, mergers: Mergers, node: SimNode) -> None:
         self.mergers = mergers
@@ -25,7 +25,7 @@ class MergingNode:
         self.dispatcher = Dispatcher(self.admin.handlers)
 
     def serves(self, node: SimNode) -> bool:
-        """Whether that process is still the one that it was made for."""
+        """Whether the node still runs the process for which this object was created."""
         return self.host is node.host
 
     def led(self, shard: int) -> Replica:
@@ -50,14 +50,14 @@ class MergingNode:
 
 
 class Mergers:
-    """All nodes' administrations. A node's one is as old as its process."""
+    """The MergeAdmin of every node. Each lives as long as its node's process."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.lost: set[str] = set()  # operations that do not arrive any more
-        self.delayed: set[str] = set()  # operations that are on their way
+        self.lost: set[str] = set()  # operations to drop
+        self.delayed: set[str] = set()  # operations to hold in flight
         self.lost_at_random = 0.0
-        self.paused: set[str] = set()  # names of nodes that stand still
+        self.paused: set[str] = set()  # names of paused nodes
         self._nodes: dict[str, MergingNode] = {}
         self.look()
 
@@ -68,13 +68,13 @@ class Mergers:
         return known
 
     def look(self) -> None:
-        """After a boot: the new process has an administration, too."""
+        """Create a MergeAdmin for each newly booted process."""
         for node in self.world.nodes.values():
             if node.running:
                 self.of(node)
 
     async def crash(self, node: SimNode) -> None:
-        """The node, and what its administration was about to do."""
+        """Crash the node and cancel its MergeAdmin's pending work."""
         known = self._nodes.pop(node.name, None)
         await node.crash()
         if known is not None:

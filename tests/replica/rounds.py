@@ -6,7 +6,7 @@ import asyncio
 
 
 class Rounds:
-    """Counts those of the running loop."""
+    """Counts the iterations of the running event loop."""
 
     def __init__(self) -> None:
         self.number = 0

@@ -28,7 +28,7 @@ def replica_of(node: SimNode, shard: int) -> Replica | None:
 
 
 def leader_of(world: World, shard: int) -> SimNode | None:
-    """The one that leads the shard and has applied everything of its term's beginning."""
+    """Return the node that leads the shard and has applied the first entry of its term, if any."""
     return next(
         (node for node in world.nodes.values() if (one := replica_of(node, shard)) is not None and one.leads), None
     )
@@ -37,7 +37,7 @@ def leader_of(world: World, shard: int) -> SimNode | None:
 def split_at(
     node: SimNode, key: bytes, child: int, *, shard: int = SHARD, left_bytes: int = 0
 ) -> asyncio.Future[Answer]:
-    """Ask this node's replica; `key` is the user's."""
+    """Propose a split on this node's replica. `key` is a user key."""
     future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     replica = node.host.core.replicas[shard]
     assert replica.state is not None
@@ -59,7 +59,7 @@ def mutate_shard(
     issued_at: int = 0,
     timeout_ms: int = 2_000,
 ) -> asyncio.Future[Answer]:
-    """Straight to this node's replica of the shard."""
+    """Send the mutations directly to this node's replica of the shard."""
     future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     raw = msgspec.Raw(encode(list(operations)))
     stamp = issued_at or node.router.stamp_ms()
@@ -68,14 +68,14 @@ def mutate_shard(
 
 
 async def fill(node: SimNode, prefix: bytes, *, version: int, shard: int = SHARD) -> None:
-    """More than a log of some hundred bytes keeps."""
+    """Write enough to overflow a log that retains a few hundred bytes."""
     for number in range(40):
         put = Put(0, prefix + b"%d" % number, b"v" * 100)
         assert isinstance(await mutate_shard(node, put, shard=shard, version=version), Results)
 
 
 def check_ranges(world: World, *, damaged: SimNode | None = None) -> None:
-    """No two live replicas of a node overlap, and nobody has failed, unless on a node whose disk was damaged."""
+    """Check that no two live replicas on a node overlap, and that none has failed except on the `damaged` node."""
     for node in world.nodes.values():
         assert not node.fatal, (node.name, node.fatal)
         if not node.running:
@@ -101,7 +101,7 @@ def shards_of(node: SimNode) -> list[tuple[int, bytes, bytes]]:
 
 
 def covers_all(node: SimNode) -> bool:
-    """Whether the node's shards are the whole keyspace, without a gap."""
+    """Whether the node's shards cover the whole keyspace without a gap."""
     start, end = keyspace_range(1)
     for _, low, high in shards_of(node):
         if low != start:
@@ -112,7 +112,7 @@ def covers_all(node: SimNode) -> bool:
 
 @contextmanager
 def deaf_for(node: SimNode, group: int) -> Iterator[None]:
-    """The node hears nothing of this group: its replica there falls behind, and all others go on."""
+    """Drop this group's messages to the node, so that its replica falls behind. Other groups are unaffected."""
     core = node.host.core
     heard = core.on_messages
 

@@ -16,8 +16,10 @@ from tests.replica.world import Answer, SimNode, World
 from tests.state.fake_store import replicated
 
 STEPS_MAX = 1_000
-"""Until then the storm must have seen all that it is for. Of the storms that wait for a destruction, one in twenty has
-not hit one after 200."""
+"""A storm must reach its goals within this many steps.
+
+Of the storms that target a replica's destruction, 1 in 20 has not hit one after 200.
+"""
 FIRST_CUTS = (b"g", b"n", b"t")
 CLIENTS = 4
 KEYS_EACH = 12
@@ -29,7 +31,7 @@ class Storm:
     def __init__(self, world: World, aim: str) -> None:
         self.world = world
         self.ambush = Ambush(aim, world.rng, self.crash)
-        self.acknowledged: dict[bytes, tuple[int, bytes]] = {}  # key -> (mutations done, last value)
+        self.acknowledged: dict[bytes, tuple[int, bytes]] = {}  # key -> (mutations applied, last value)
         self.repeated = 0
         self.next_child = CHILD
         self.splits = 0
@@ -38,7 +40,7 @@ class Storm:
     # -- clients
 
     def find(self, key: bytes) -> tuple[SimNode, Replica] | None:
-        """Whoever leads the shard of the key, as far as anybody knows."""
+        """Return a random one of the replicas that consider themselves leader of the key's shard, if any."""
         found = [
             (node, replica)
             for node in self.world.nodes.values()
@@ -57,7 +59,7 @@ class Storm:
             seq += 1
             key, value = rng.choice(keys), b"%d" % seq + b"v" * rng.choice((1, 300))
             issued_at, result = await self.put(session, seq, key, value)
-            if rng.random() < 0.2:  # as if the answer had been lost, and the question stayed away for a while
+            if rng.random() < 0.2:  # simulate a lost response and a delayed retry
                 await asyncio.sleep(rng.choice((0.0, 0.1, 1.0)) * rng.random())
                 again = await self.put(session, seq, key, value, issued_at)
                 assert again == (issued_at, result), "a mutation was done twice"
@@ -66,7 +68,7 @@ class Storm:
             await asyncio.sleep(rng.uniform(0.0, 0.02))
 
     async def put(self, session: bytes, seq: int, key: bytes, value: bytes, issued_at: int = 0) -> tuple[int, Result]:
-        """(issued_at, the answer), wherever the key is by then."""
+        """Retry the put on whichever shard holds the key until it succeeds. Return (issued_at, result)."""
         while True:
             place = self.find(key)
             if place is not None:
@@ -91,7 +93,7 @@ class Storm:
                 self.repeated += 1
             await asyncio.sleep(0.02)
 
-    # -- what happens to them
+    # -- faults and shard changes
 
     async def crash(self, node: SimNode) -> None:
         self.ambush.note(node)
@@ -99,11 +101,11 @@ class Storm:
 
     @property
     def complete(self) -> bool:
-        """Whether all that it is for has happened."""
+        """Whether the storm has made a further split and hit its target step."""
         return self.splits > len(FIRST_CUTS) and self.ambush.has_struck
 
     async def cut(self) -> None:
-        """Several shards to begin with."""
+        """Create the initial shards."""
         for key in FIRST_CUTS:
             await self.world.until(lambda key=key: self.find(key) is not None)  # type: ignore[misc]
             place = self.find(key)
@@ -180,8 +182,10 @@ class Storm:
                 await change.remove(other.node)
 
     def is_whole(self, replica: Replica) -> bool:
-        """Every member is up and has its state: who takes one away then leaves a majority that can vote. (While a child
-        that lost its state in a crash is not healed by its leader, it has no vote.)"""
+        """Whether every member has its state, so that removing one leaves a majority that can vote.
+
+        A child that lost its state in a crash cannot vote until its leader has repaired it.
+        """
         assert replica.state is not None
         members = [
             replica_of(node, replica.group)
@@ -193,7 +197,7 @@ class Storm:
     # -- afterwards
 
     def newest(self) -> dict[int, Replica]:
-        """By group, the live replica that has applied most."""
+        """Return each group's live replica with the highest applied index."""
         found: dict[int, Replica] = {}
         for node in self.world.nodes.values():
             for group, replica in node.host.core.replicas.items():
@@ -205,7 +209,7 @@ class Storm:
         return found
 
     def settled(self) -> bool:
-        """Every shard is led, every member has its replica at the same index, and the shards are the whole keyspace."""
+        """Whether the shards cover the keyspace, and each has a leader and the same applied index on all members."""
         newest = self.newest()
         bound = PREFIX
         for replica in sorted(newest.values(), key=lambda one: one.state.descriptor.start if one.state else b""):
@@ -216,7 +220,7 @@ class Storm:
             bound = state.descriptor.end
             leader = leader_of(self.world, replica.group)
             if leader is None or leader.host.core.replicas[replica.group].raw.applied != state.applied_index:
-                return False  # after a restart of all it is only known once there is a leader what is committed
+                return False  # after a full restart, the commit index is unknown until there is a leader
             for place in state.descriptor.replicas:
                 node = next(one for one in self.world.nodes.values() if one.node == place.node)
                 other = replica_of(node, replica.group)
@@ -225,7 +229,7 @@ class Storm:
         return bound == b"\0\0\0\2"
 
     def check(self) -> None:
-        """Every replica holds what was acknowledged, each mutation once, and nothing else."""
+        """Check that every replica holds exactly the acknowledged mutations, each applied once."""
         for group, newest in self.newest().items():
             assert newest.state is not None
             meta = replicated(newest.state.image()).meta

@@ -16,7 +16,7 @@ STAGGER_MS = 5
 
 @dataclass
 class Bench:
-    """Serves `rate` operations a second in batches of a turn, in order."""
+    """A FIFO queue that serves `rate` operations per second, in one batch per iteration."""
 
     rate: float
     admission: Admission = field(default_factory=Admission)
@@ -49,7 +49,7 @@ class Bench:
             self.admission.on_done(served, waited_ms=self.now_ms - first, now_ms=self.now_ms)
 
     def run(self, seconds: float, offered: Callable[[int], float]) -> None:
-        """`offered` a second, at each turn's ms from here."""
+        """Run for `seconds`. `offered` maps the elapsed ms to the offered operations per second."""
         self.done = self.refused = 0
         self.waits.clear()
         rest = 0.0
@@ -88,7 +88,7 @@ def test_a_slow_store_still_lets_a_thousand_callers_wait() -> None:
 
 
 def test_a_pause_and_the_burst_behind_it_refuse_nobody() -> None:
-    """The disk stands still for 2 s while callers who can be served go on asking, then everything is worked off."""
+    """The disk stalls for 2 s under a sustainable load, and the backlog then drains."""
     bench = Bench(20_000)
     bench.run(2, lambda at: 5_000)
     bench.rate = 0

@@ -30,7 +30,7 @@ class Churn:
         self.stopped = False
 
     async def write(self) -> None:
-        """One key after the other at whoever leads; what is not acknowledged is not counted."""
+        """Write one key after another to every leader, and record only the acknowledged writes."""
         number = 0
         while not self.stopped:
             number += 1
@@ -58,7 +58,7 @@ class Churn:
             await self.change(leaders[0], action, rng.choice(nodes))
 
     async def change(self, leader: SimNode, action: str, node: SimNode) -> None:
-        """As the placement driver would: it fails now and then, and what it leaves behind must work."""
+        """Make a change as the placement driver would. It may fail, but must leave the shard usable."""
         change = ReplicaChange(leader.host, SHARD, timeout_seconds=3)
         with contextlib.suppress(KVError, TimeoutError):
             if action == "add":
@@ -109,7 +109,7 @@ def test_churn(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _all_agree(world: World, leader: SimNode) -> bool:
-    """Every member has applied all, and holds the same state; nobody else has a replica with a vote."""
+    """Whether every member has the leader's applied index and metadata."""
     state = leader.replica.state
     assert state is not None
     members = {place.node for place in state.descriptor.replicas}

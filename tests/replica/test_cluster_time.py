@@ -80,7 +80,7 @@ def test_the_clocks_are_bounded() -> None:
 
 @simulated
 async def test_a_leader_whose_clock_is_an_hour_fast_since_its_start_forgets_no_answer() -> None:
-    """Found by the simulation: what was sent again, by REST with an Idempotency-Key, was done again."""
+    """Otherwise a retry, such as a REST request with an Idempotency-Key, would be executed twice."""
     async with World() as world:
         leader = await world.leader()
         first = await leader.mutate(Put(1, b"k", b"v"), session=b"s" * 16)
@@ -93,7 +93,7 @@ async def test_a_leader_whose_clock_is_an_hour_fast_since_its_start_forgets_no_a
         leader.replica.raw.transfer_leader(fast.replica.replica_id)
         leader.host.mark(leader.replica)
         await world.until(lambda: world.leaders() == [fast])
-        assert isinstance(await fast.put(b"another", b"v"), Results)  # with its stamp
+        assert isinstance(await fast.put(b"another", b"v"), Results)  # timestamped by the fast node
         again = await fast.mutate(Put(1, b"k", b"v"), session=b"s" * 16)
         assert isinstance(again, Results)
         assert again.results == first.results

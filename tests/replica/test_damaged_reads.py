@@ -1,4 +1,4 @@
-"""Requests that are with a replica when it meets damage end at once, so that their callers can go elsewhere."""
+"""Requests pending at a replica that detects damage fail at once, so that clients can retry elsewhere."""
 
 import asyncio
 

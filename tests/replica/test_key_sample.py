@@ -21,7 +21,7 @@ def ask(sample: KeySample, key: bytes, count: int) -> None:
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("load", [10, 100, 2_000])
 def test_every_operation_is_as_likely_to_be_taken(load: int, seed: int) -> None:
-    """Three fourths are in large frames of one range, the others alone in theirs."""
+    """Three quarters of the operations come in large frames for one key, the rest in single-operation frames."""
     rng = random.Random(seed)
     size = rng.choice((3, 10, 30))
     sample = KeySample()
@@ -55,7 +55,7 @@ def test_what_was_answered_meanwhile_is_passed_over() -> None:
 def test_a_shard_at_rest_keeps_nothing() -> None:
     sample = KeySample()
     ask(sample, b"k", 5_000)
-    assert sample.keys == []  # nobody has asked for any: it does not lead
+    assert sample.keys == []  # no sampling rate is set, as on a follower
     sample.set_pace(1_000)
     ask(sample, b"k", 5_000)
     assert sample.keys != []

@@ -35,12 +35,12 @@ VOTER, LEARNER = ReplicaRole.VOTER, ReplicaRole.LEARNER
             [("a", 1, VOTER), ("b", 2, VOTER), ("c", 3, VOTER), ("d", 1_050, LEARNER)],
         ),
         (ConfState(voters=(1, 3)), {}, [("a", 1, VOTER), ("c", 3, VOTER)]),
-        (  # joint: who leaves still votes
+        (  # joint configuration: an outgoing member still votes
             ConfState(voters=(1, 3), voters_outgoing=(1, 2, 3)),
             {},
             [("a", 1, VOTER), ("b", 2, VOTER), ("c", 3, VOTER)],
         ),
-        (  # a voter on its way to being a learner still votes
+        (  # a voter that is being demoted to learner still votes
             ConfState(voters=(1, 3), voters_outgoing=(1, 2, 3), learners_next=(2,)),
             {},
             [("a", 1, VOTER), ("b", 2, VOTER), ("c", 3, VOTER)],
@@ -74,9 +74,9 @@ def test_context_goes_through_bytes_and_damage_is_named() -> None:
     ("replica_id", "applied", "removed"),
     [
         (1, 1, False),  # a member
-        (4, 1, True),  # a founder was a member from the beginning
+        (4, 1, True),  # a bootstrap replica was a member from the start
         (FOUNDERS_IDS_MAX, 10, True),
-        (id_of_addition(100), 1, False),  # a snapshot of before its addition
+        (id_of_addition(100), 1, False),  # a snapshot from before its addition
         (id_of_addition(100), 99, False),
         (id_of_addition(100), 100, True),
         (id_of_addition(100), 500, True),

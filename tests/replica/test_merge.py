@@ -37,7 +37,7 @@ from tests.replica.splits import (
 )
 from tests.replica.world import SHARD, World, simulated
 
-# -- it works
+# -- successful merges
 
 
 @simulated
@@ -87,7 +87,7 @@ async def test_the_targets_leader_may_be_another_node() -> None:
         await assert_whole(world, 3, a=b"old", y=b"old")
 
 
-# -- whoever asks meanwhile
+# -- requests during a merge
 
 
 @simulated
@@ -143,7 +143,7 @@ async def test_deadlines_hold_while_a_shard_is_frozen() -> None:
 
 @simulated
 async def test_a_write_behind_the_freeze_in_the_log_is_refused_and_done_once() -> None:
-    """By a leader that did not know yet that its log held the PrepareMerge of its predecessor."""
+    """A new leader can append such a write before it knows that its log holds its predecessor's PrepareMerge."""
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
@@ -159,7 +159,7 @@ async def test_a_write_behind_the_freeze_in_the_log_is_refused_and_done_once() -
         assert found.results == [None]
 
 
-# -- what is refused
+# -- rejected merges
 
 
 @simulated
@@ -227,7 +227,7 @@ async def test_the_next_leader_ends_a_merge_whose_leader_is_gone() -> None:
         await mergers.crash(leader)
         mergers.delayed = set()
         left = world.others(leader)
-        # One of its replicas is down, so it can't be known that all hold the PrepareMerge: it is called off.
+        # With a replica down, it cannot be confirmed that all hold the PrepareMerge, so the merge is aborted.
         await world.until(lambda: not any(node.host.core.frozen for node in left), seconds=30)
         _, child = await both_led(world)
         assert isinstance(await child.get(b"y", shard=CHILD, version=2), Results)
@@ -240,7 +240,7 @@ async def test_the_next_leader_ends_a_merge_whose_leader_is_gone() -> None:
 
 @simulated
 async def test_crash_of_all_before_the_whole_is_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both live again, and the target's replay takes the source in again."""
+    """Both shards are loaded again, and the target's replay repeats the merge."""
     async with World() as world:
         leader, mergers = await halves(world)
         for shard in (SHARD, CHILD):  # a merge reads the flushed halves
@@ -281,7 +281,7 @@ async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.Mon
 
 @simulated
 async def test_a_source_that_knows_too_little_is_informed_by_its_target(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It holds the PrepareMerge, and hears from its own group no more."""
+    """The source replica holds the PrepareMerge, but its own group never delivers the commit index."""
     async with World() as world:
         leader, mergers = await halves(world)
         follower = next(node for node in world.nodes.values() if node is not leader)
@@ -327,7 +327,7 @@ async def test_a_target_that_gets_a_snapshot_of_the_whole_clears_the_source_away
 async def test_a_source_that_can_not_be_had_is_healed_by_a_snapshot_of_the_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its disk is damaged, on one node, between the freeze and the end."""
+    """On one node the frozen source is never handed over to the target, as if its disk had been damaged."""
     monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 500)
     async with World(flush_interval_ms=100) as world:
         leader, mergers = await halves(world)
@@ -346,7 +346,7 @@ async def test_a_source_that_can_not_be_had_is_healed_by_a_snapshot_of_the_whole
 async def test_a_source_that_lost_its_state_is_cleared_away_by_a_snapshot_of_the_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its disk was damaged, and the snapshot that was to heal it broke off when its leader was taken in."""
+    """The source replica's disk was damaged, and its repair snapshot was cut short when its leader was merged."""
     monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 500)
     async with World(flush_interval_ms=100) as world:
         leader, mergers = await halves(world)

@@ -31,13 +31,12 @@ from tests.replica.world import SimNode, World, simulated
 
 STEPS = 30
 RARE_IF_WILD = "being destroyed"
-"""Since three replicas have to stay there, see `change`."""
+"""Rare because a wild storm keeps at least three replicas; see `change`."""
 WILD_SEEDS = {"taken in": 11}  # where the default seed never crashes a node at that step
 
 
 class MergeStorm(Storm):
-    """`wild`: replicas move, nodes stand still for a while or have slow disks, and one of them loses what it had
-    written."""
+    """With `wild`, replicas move, nodes pause or have slow disks, and one node loses data that it had written."""
 
     def __init__(self, world: World, aim: str, *, wild: bool) -> None:
         super().__init__(world, aim)
@@ -91,7 +90,7 @@ class MergeStorm(Storm):
             await self.move_together()
 
     async def move_together(self) -> None:
-        """What the placement driver does before a merge."""
+        """Move a replica to colocate adjacent shards, as the placement driver does before a merge."""
         led = sorted(self.led(), key=lambda one: one[1].leads.start if one[1].leads is not None else b"")
         apart = [
             (node, replica.group, place.node)
@@ -106,14 +105,17 @@ class MergeStorm(Storm):
                 await ReplicaChange(node.host, group, timeout_seconds=1).add(to)
 
     async def change(self, node: SimNode, replica: Replica, action: str, other: SimNode) -> None:
-        """Where a disk may be damaged, three replicas have to stay: of two one may be what is damaged."""
+        """Keep three replicas if a disk may be damaged: with only two, one of them could be the damaged one."""
         leaves = replica.state is not None and replica.state.descriptor.replica_on(other.node) is not None
         if not (self.wild and action == "change" and leaves and len(replica.raw.conf_state.voters) <= 3):
             await super().change(node, replica, action, other)
 
     def damage(self, node: SimNode) -> None:
-        """While it is down. Never another one's disk: there is no promise for the loss of two. Nor while another one
-        waits for a snapshot: what it had is gone by then."""
+        """Corrupt the disk of a node that is down.
+
+        Only one node is ever damaged, since losing two is not survivable. Does nothing while a replica on another node
+        waits for a snapshot, because that replica has already dropped its data.
+        """
         others = self.world.others(node)
         replicas = [replica for other in others for replica in other.host.core.replicas.values()]
         if any(replica.state is None or replica.healing.damaged for replica in replicas):
@@ -151,8 +153,10 @@ class MergeStorm(Storm):
             self.refused.append(str(error))
 
     def tell_who_is_over(self) -> None:
-        """What the placement driver does after minutes: a node from which the target's replica was taken away before it
-        had taken the source in keeps that one, and nobody else would tell it."""
+        """Remove orphaned merge sources, as the placement driver does after some minutes.
+
+        A node whose target replica was removed before it applied the merge would otherwise keep the source replica.
+        """
         led = [descriptor for _, replica in self.led() if (descriptor := replica.leads) is not None]
         for node in self.world.nodes.values():
             for replica in node.host.core.replicas.values():
@@ -163,7 +167,7 @@ class MergeStorm(Storm):
                     node.host.mark(replica)
 
     def read_all(self) -> None:
-        """What lies damaged on the disk is found by whoever reads it, a backup for example."""
+        """Scan the damaged node's shards, as a backup would. Corruption on disk is detected only when it is read."""
         node = self.damaged
         for replica in list(node.host.core.replicas.values()) if node is not None and node.running else ():
             if node is not None and replica.state is not None and not replica.failed:
@@ -184,7 +188,7 @@ class MergeStorm(Storm):
 
 
 class Pauses:
-    """Nodes that stand still: nothing is done, and what arrives is done afterwards, in order."""
+    """Pauses nodes. A paused node does no work, and handles its input in order when it resumes."""
 
     def __init__(self, mergers: Mergers) -> None:
         self._mergers = mergers

@@ -113,7 +113,7 @@ async def test_a_backup_that_waits_at_a_frozen_shard_learns_where_its_keys_are()
 
 @simulated
 async def test_who_took_a_shard_in_and_was_split_there_again_does_not_say_that_it_did_not() -> None:
-    """The source's leader, whose answer was lost, would thaw it."""
+    """Otherwise the source's leader, having lost the first response, would unfreeze the source."""
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
@@ -132,7 +132,7 @@ async def test_who_took_a_shard_in_and_was_split_there_again_does_not_say_that_i
 
 @simulated
 async def test_a_shard_that_came_of_the_whole_waits_until_the_target_has_taken_the_source_in() -> None:
-    """Its snapshot would clear the source away, for which the target would wait in vain."""
+    """The new shard's snapshot would delete the source, and the target would wait for it indefinitely."""
     async with World(flush_interval_ms=100) as world:
         leader, mergers = await halves(world)
         follower = next(node for node in world.nodes.values() if node is not leader)
@@ -173,8 +173,7 @@ async def test_a_shard_that_came_of_the_whole_does_not_wait_for_a_target_that_go
 
 @simulated
 async def test_a_leader_that_was_cut_off_while_it_froze_its_shard_serves_it_when_it_leads_again() -> None:
-    """The PrepareMerge has got lost, as the first entry of the next leader tells, and no entry need ever come to the
-    index that it had."""
+    """The next leader's first entry shows that the PrepareMerge was lost. The log may never reach its index again."""
     async with World() as world:
         leader, _ = await halves(world)
         replica = leader.host.core.replicas[CHILD]

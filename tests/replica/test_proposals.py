@@ -24,7 +24,7 @@ from tests.replica.requests import write_request
 
 
 class Log:
-    """Where the core would append."""
+    """A stub for the Raft core's log."""
 
     def __init__(self, *, term: int = 1, last_index: int = 0) -> None:
         self.term = term
@@ -171,14 +171,16 @@ def test_snapshot_or_end_leaves_proposed_writes_unknown() -> None:
 
 
 def test_entry_of_a_later_term_refuses_all_that_was_proposed_before_it() -> None:
-    """Behind it nothing of an earlier term can be committed. What stayed would be counted for ever in an idle shard,
-    until its leader, elected again, took that for a full queue."""
+    """No entry of an earlier term can commit after it.
+
+    In an idle shard, leftover proposals would be counted indefinitely, until the re-elected leader saw a full queue.
+    """
     proposals, log = Proposals(), Log(term=1)
     lost: list[list[Answer]] = [[], [], []]
     for answers in lost:
         proposals.add(write_request(answers))
         propose(proposals, log)
-    log.term, log.last_index = 3, 2  # behind the other leader's no-op and its own
+    log.term, log.last_index = 3, 2  # after the other leader's no-op and its own
     kept: list[Answer] = []
     proposals.add(write_request(kept))
     propose(proposals, log)
@@ -190,18 +192,18 @@ def test_entry_of_a_later_term_refuses_all_that_was_proposed_before_it() -> None
 
 
 def test_leader_that_lost_its_log_and_leads_again_uses_indexes_twice() -> None:
-    """Both entries at an index may still become the committed one; only an applied entry tells which."""
+    """Either proposal at an index may still be committed. Only the applied entry decides which."""
     proposals, log = Proposals(), Log(term=1)
     first: list[list[Answer]] = [[], [], []]
     for answers in first:
         proposals.add(write_request(answers))
-        propose(proposals, log)  # 1, 2, 3 in term 1
-    log.term, log.last_index = 3, 1  # another leader's entry stands at 1, not committed; term 3 begins behind it
+        propose(proposals, log)  # indexes 1, 2, 3 in term 1
+    log.term, log.last_index = 3, 1  # another leader's uncommitted entry is at index 1; term 3 starts after it
     again: list[Answer] = []
     proposals.add(write_request(again))
-    propose(proposals, log)  # 2 in term 3
+    propose(proposals, log)  # index 2 in term 3
     assert [(one.index, one.term) for one in proposals.proposed] == [(1, 1), (2, 1), (2, 3), (3, 1)]
-    for index in (1, 2):  # the old ones win from another log
+    for index in (1, 2):  # the old entries are committed from another replica's log
         own = proposals.take(index=index, term=1)
         assert own is not None
         assert own.term == 1
@@ -247,7 +249,7 @@ def test_every_write_is_answered_once_and_by_its_own_entry_only(seed: int) -> No
             proposals.add(write_request(mine))
             propose(proposals, log)
             answers[log.last_index, log.term] = mine
-        elif action < 0.6:  # deposed, the end of the log lost, and elected again: a no-op begins the term
+        elif action < 0.6:  # deposed, loses its log tail and is re-elected: a no-op starts the term
             log.term += 1
             log.last_index = rng.randint(applied, log.last_index) + 1
         elif applied < log.last_index:

@@ -27,7 +27,7 @@ class Core:
 
 
 class Bench:
-    """Reads at one replica with a core that answers when it is told."""
+    """One replica's read queue, with a stub core that confirms rounds on request."""
 
     def __init__(self) -> None:
         self.core = Core()
@@ -109,7 +109,7 @@ def test_lost_round_is_asked_again_with_a_new_context() -> None:
     assert not bench.reads.waiting
     bench.retry(ROUND_RETRY_MS + 1)
     bench.begin(now_ms=ROUND_RETRY_MS + 1)
-    bench.confirm(0, index=5)  # the old answer comes after all: of no use any more
+    bench.confirm(0, index=5)  # the late reply to the old round is ignored
     assert bench.served(100) == []
     bench.confirm(1, index=6)
     assert bench.served(6) == [request]
@@ -126,7 +126,7 @@ def test_new_term_asks_again_at_once_and_forgets_who_was_answered() -> None:
 
 
 def test_reads_that_expired_in_a_lost_round_are_not_counted_any_more() -> None:
-    """Else a leader that was cut off for a while would take them for a full queue, with nothing there to empty it."""
+    """Otherwise a briefly partitioned leader would see a full queue that nothing drains."""
     bench = Bench()
     first, second = bench.add(), bench.add()
     bench.begin()
@@ -145,7 +145,7 @@ def test_reads_that_expired_in_a_lost_round_are_not_counted_any_more() -> None:
 
 
 def test_a_round_is_as_old_as_the_first_of_its_reads_that_still_waits() -> None:
-    """However long others waited before, in rounds that were lost, or in a queue that was refused as a whole."""
+    """Earlier reads that expired in lost rounds, or were rejected with the whole queue, do not count."""
     bench = Bench()
     expired, waiting = bench.add(arrived_ms=1_000), bench.add(arrived_ms=1_900)
     bench.begin(now_ms=2_000)

@@ -61,7 +61,7 @@ def test_expiry_is_never_early_and_at_most_a_slot_late() -> None:
 
 
 def test_long_pause_expires_everything_that_is_over_and_nothing_else() -> None:
-    """A suspended machine: the sweep visits what there is, not each slot of a day."""
+    """After a machine suspend, the sweep visits only the occupied slots, not every slot of the elapsed day."""
     wheel = Deadlines.starting(0)
     early: list[Answer] = []
     late: list[Answer] = []
@@ -103,7 +103,7 @@ def test_released_write_holds_no_values() -> None:
 
 
 def test_thousands_that_are_over_at_once_are_reported_by_and_by() -> None:
-    """After a pause of the node's disk, say: to tell all of them would be the next pause."""
+    """After a disk stall, for example, responding to all expired requests at once would cause another stall."""
     wheel = Deadlines.starting(0)
     answers: list[Answer] = []
     for number in range(EXPIRED_PER_SWEEP + 10):

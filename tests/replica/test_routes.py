@@ -12,7 +12,7 @@ SHARDS = [
 
 
 def reported(keys: list[bytes], *, unknown: range = range(0)) -> tuple[list[int], int]:
-    """Which shards, by their place, and how many look-ups that took."""
+    """Return the positions of the reported shards, and the number of lookups."""
     looked: list[bytes] = []
 
     def find(key: bytes) -> Route | None:

@@ -119,7 +119,7 @@ def test_lines_are_bounded_and_the_rest_is_counted(caplog: pytest.LogCaptureFixt
 
 
 def test_entries_learn_when_they_became_durable() -> None:
-    """In order, each by the first answer of the disk that covers it."""
+    """Each entry gets the time of the first disk acknowledgement that covers it."""
     proposals = Proposals()
     for index in (5, 6, 7):
         proposals.proposed.append(entry(staged=1, proposed=2, durable=0, index=index))
@@ -130,7 +130,7 @@ def test_entries_learn_when_they_became_durable() -> None:
 
 
 def hold_up(cluster: LocalCluster, *names: str, wait: Callable[[], object]) -> None:
-    """Have each commit of these nodes' logs wait like this first."""
+    """Call `wait` before each log commit on these nodes."""
     for name in names:
         writer = cluster.nodes[name].host.environment.log_store.journaled._writer  # type: ignore[attr-defined]
         commit: Callable[[Sequence[Any]], None] = writer._commit
@@ -157,7 +157,7 @@ async def test_a_real_cluster_distinguishes_slow_disks_from_slow_peers(caplog: p
             assert not released.is_set(), "two followers are a majority"
         finally:
             released.set()
-        # The followers' disks may have been slow by themselves; this one is not what was waited for in any case.
+        # The followers' disks may also have been slow, but the write never waited for the leader's disk.
         assert all(one["fsync_ms"] == 0 for one in reported(caplog) if one.get("key") == "leader only")
 
         hold_up(cluster, leader, wait=lambda: time.sleep(0.15))

@@ -35,8 +35,11 @@ from tests.replica.world import SHARD, SimNode, World, simulated
 
 @simulated
 async def test_a_split_is_soon_stored_as_committed() -> None:
-    """A commit index is sent and stored late where that does no harm. Here it would: without a majority a log goes on
-    only up to a change of the shard that nobody may have known committed, and puts behind it were acknowledged."""
+    """A commit index is normally sent and stored lazily, which is unsafe for a split.
+
+    Without a majority, a log is recovered only up to a shard change that is not known to be committed. That would lose
+    the acknowledged puts after it.
+    """
     async with World() as world:
         leader = await filled(world)
         assert isinstance(await split_at(leader, b"m", CHILD), Results)
@@ -80,7 +83,7 @@ async def test_both_halves_go_on_with_what_was_there() -> None:
 
 @simulated
 async def test_child_is_led_from_its_first_moment() -> None:
-    """No replica asks for a vote: the split has left the first term to the one beside the parent's leader."""
+    """No election is held: the split gives the child's first term to the replica on the parent leader's node."""
     async with World() as world:
         leader = await filled(world)
         elections = sum(node.environment.metrics.elections for node in world.nodes.values())
@@ -94,21 +97,21 @@ async def test_child_is_led_from_its_first_moment() -> None:
         await write_to(led, b"x")
         assert child.raw.term == CHILD_FIRST_TERM
         assert sum(node.environment.metrics.elections for node in world.nodes.values()) == elections
-        # Who asks for votes in this term, as an older program does, gets none: each has kept its own.
+        # Each replica has voted for itself, so a candidate in this term (an older release) gets no votes.
         replicas = [replica for node in world.nodes.values() if (replica := replica_of(node, CHILD)) is not None]
         assert [replica.raw.status().vote for replica in replicas] == [one.replica_id for one in replicas]
 
 
 @simulated
 async def test_child_is_elected_while_a_member_may_run_an_older_version() -> None:
-    """Its replica there would begin one term earlier, and might ask for the term that another one has been left."""
+    """An older release starts the child one term earlier, and might campaign for the term given to the first leader."""
     async with World() as world:
         leader = await filled(world)
         leader.environment.cluster_version = ClusterVersion(OLDEST)
         began = asyncio.get_running_loop().time()
         await split_at(leader, b"m", CHILD)
         _, led = await both_led(world)
-        assert asyncio.get_running_loop().time() - began < 0.05  # long before an election timeout, 300 ms here
+        assert asyncio.get_running_loop().time() - began < 0.05  # well below the election timeout of 300 ms
         assert led is leader
         child = replica_of(led, CHILD)
         assert child is not None
@@ -117,7 +120,7 @@ async def test_child_is_elected_while_a_member_may_run_an_older_version() -> Non
 
 @simulated
 async def test_child_whose_first_leader_dies_unheard_is_led_as_soon_as_its_parent() -> None:
-    """Its other replicas have heard of no leader whose death would be evidence, and need not wait for one either."""
+    """The child's other replicas campaign early even though they never heard from the leader that crashed."""
     async with World() as world:
         leader = await filled(world)
         others = world.others(leader)
@@ -127,15 +130,17 @@ async def test_child_whose_first_leader_dies_unheard_is_led_as_soon_as_its_paren
             died = asyncio.get_running_loop().time()
             await leader.crash()
         _, led = await both_led(world)
-        assert asyncio.get_running_loop().time() - died < 0.15  # an election timeout is 300 ms here, at least
+        assert asyncio.get_running_loop().time() - died < 0.15  # the election timeout is at least 300 ms
         await write_to(led, b"x")
 
 
 def test_nobody_but_the_one_who_has_proposed_the_split_leads_the_childs_first_term(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It dies with the child in its memory. The next leader of the parent applies the same split, and must not take for
-    its own what another one may have led."""
+    """The proposer crashes while the child exists only in its memory.
+
+    The parent's next leader applies the same split, and must not claim a term that the proposer may have led.
+    """
 
     @simulated
     async def body() -> None:
@@ -177,7 +182,7 @@ async def test_wrong_epoch_is_refused_with_both_routes() -> None:
     async with World() as world:
         leader = await filled(world)
         in_flight = split_at(leader, b"m", CHILD)
-        # In the same turn: the write is behind the split in the log, refused when that is applied.
+        # In the same iteration, so the write follows the split in the log and is rejected at apply time.
         behind = mutate_shard(leader, Put(0, b"x", b"1"), shard=SHARD, version=1)
         assert isinstance(await in_flight, Results)
         assert behind.done(), "it need not wait for its own entry"
@@ -218,7 +223,7 @@ async def test_splits_that_are_refused() -> None:
             assert answer.code == Code.INVALID
         first, second = split_at(leader, b"m", CHILD), split_at(leader, b"p", CHILD + 1)
         assert isinstance(await first, Results)
-        late = await second  # made for the same epoch
+        late = await second  # built for the same shard epoch
         assert isinstance(late, Refused)
         assert late.code == Code.STALE_ROUTE
         assert late.definite
@@ -263,7 +268,7 @@ async def test_split_of_a_split_before_any_flush_survives_a_crash_of_all() -> No
 
 @simulated
 async def test_flush_writes_both_halves_at_one_cut() -> None:
-    """After a flush the children load from their own images; the parent's log from before the split may go."""
+    """After a flush both halves load from their own images, so the parent's log before the split can be compacted."""
     async with World() as world:
         leader = await filled(world)
         await split_at(leader, b"m", CHILD)
@@ -286,7 +291,7 @@ async def test_flush_writes_both_halves_at_one_cut() -> None:
 
 @simulated
 async def test_follower_that_was_away_splits_when_it_is_back() -> None:
-    """Meanwhile the child has a leader, which writes to a replica that is not there yet."""
+    """Meanwhile the child elects a leader, which replicates to a replica that does not exist yet."""
     async with World() as world:
         leader = await filled(world)
         away = next(node for node in world.nodes.values() if node is not leader)
@@ -314,7 +319,7 @@ def role_of(node: SimNode) -> Role:
 
 @simulated
 async def test_failures_of_single_operations_stay_single() -> None:
-    """A frame of which one mutation was done before the split: that one gets its answer, the other is refused."""
+    """In one frame, a mutation applied before the split returns its stored result, and the other is rejected."""
     async with World() as world:
         leader = await filled(world)
         stamp = leader.router.stamp_ms()
@@ -334,7 +339,7 @@ async def test_failures_of_single_operations_stay_single() -> None:
 
 @simulated
 async def test_batch_whose_keys_the_split_has_parted_keeps_its_answer() -> None:
-    """Repeated behind the split it fits into neither half; who did it still knows, and gives the answer again."""
+    """Retried after the split, the batch fits neither half, but both still return its stored result."""
     async with World() as world:
         leader = await filled(world)
         stamp = leader.router.stamp_ms()

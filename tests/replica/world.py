@@ -84,7 +84,7 @@ class Events:
 
 
 class SimNode:
-    """One node: its disk lives on, everything else from `boot` to `crash`."""
+    """A simulated node. Its disk persists; everything else lasts from `boot` to `crash`."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -95,10 +95,10 @@ class SimNode:
         self.fatal: list[BaseException] = []
         self.boots = 0
         self.running = False
-        self.clock_ahead_ms = 0  # from the next start on
+        self.clock_ahead_ms = 0  # takes effect at the next boot
 
     def open(self) -> None:
-        """The stores and a host that does not run yet."""
+        """Open the stores and create the host without starting it."""
         loop = asyncio.get_running_loop()
         self.boots += 1
         self.log = MemoryLogStore(self.disk, loop=loop, on_fatal=self.fatal.append)
@@ -140,7 +140,7 @@ class SimNode:
         self.running = True
 
     async def crash(self) -> None:
-        """SIGKILL: what is not synced is lost, and nobody is notified."""
+        """Simulate SIGKILL: unsynced writes are lost, and peers are not notified."""
         self.running = False
         self.disk.crash()
         self.host.halt()
@@ -161,12 +161,12 @@ class SimNode:
         session: bytes = b"",
         shard: int = SHARD,
     ) -> asyncio.Future[Answer]:
-        """Straight to this node's replica."""
+        """Send the mutations directly to this node's replica."""
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         raw = msgspec.Raw(encode(list(operations)))
         self.service.mutate(
             Mutate(1, shard, version, timeout_ms, session, 0, self.router.stamp_ms(), raw), future.set_result
-        )  # twice raises
+        )  # a second reply raises
         return future
 
     def put(self, key: bytes, value: bytes, *, timeout_ms: int = 10_000, shard: int = SHARD) -> asyncio.Future[Answer]:
@@ -192,8 +192,11 @@ class SimNode:
 
 
 class World:
-    """Nodes a, b, c found a cluster; `spare` ones have no replica. `more`: groups beside the two of every cluster, from
-    FIRST_MORE on, each a keyspace of its own."""
+    """A cluster bootstrapped by nodes a, b and c.
+
+    `spare` nodes have no replicas. `more` adds groups to the two that every cluster has, numbered from FIRST_MORE, each
+    with its own keyspace.
+    """
 
     def __init__(self, *, nodes: int = 3, spare: int = 0, seed: int = 0, more: int = 0, **settings: Any) -> None:
         self.rng = random.Random(seed)
@@ -239,7 +242,7 @@ class World:
         return [node for node in nodes if node.running and node.host.leads(SHARD)]
 
     async def leader(self, *, among: list[SimNode] | None = None) -> SimNode:
-        """The one that can commit: a read through it succeeds."""
+        """Wait for a leader that can commit, as shown by a successful read."""
         async with asyncio.timeout(30):
             while True:
                 for node in self.leaders(among=among):
@@ -251,7 +254,7 @@ class World:
         return [one for one in self.nodes.values() if one is not node]
 
     async def leave_behind(self, node: SimNode, leader: SimNode) -> None:
-        """It crashes, and lacks more than a learner may that is promoted."""
+        """Crash the node, and write until it lags by more entries than a learner may for promotion."""
         await node.crash()
         for _ in range(CATCH_UP_ENTRIES + 10):
             assert isinstance(await leader.put(b"k", b"v"), Results)
@@ -261,7 +264,7 @@ class World:
 
 
 def more_shards(founders: Founders, count: int) -> Iterator[tuple[ShardDescriptor, ConfState]]:
-    """Made-up ones, which found as any other."""
+    """Yield extra shards, which are bootstrapped like any other."""
     ids = tuple(range(1, 1 + len(founders)))
     for group in range(FIRST_MORE, FIRST_MORE + count):
         start, end = keyspace_range(group)

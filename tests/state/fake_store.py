@@ -14,7 +14,7 @@ from kvstore.storage.protocol import ABSENT, BlindPut, Held, KeyCount, Record, S
 
 
 def replicated(image: ShardImage) -> ShardImage:
-    """Without how large the data are: each replica finds that out for itself, when it flushes."""
+    """Return the image without its data size, which each replica computes for itself when it flushes."""
     meta = msgspec.structs.replace(decode_meta(image.meta), data_bytes=0)
     return msgspec.structs.replace(image, meta=encode_meta(meta), data_bytes=None)
 
@@ -29,7 +29,7 @@ def remembered(sessions: Mapping[bytes, Session]) -> dict[tuple[bytes, int], tup
 
 
 class FakeStore:
-    """Data is visible at once; images and sessions are what `flush` was given."""
+    """Data is visible at once. Images and sessions change only in `flush`."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, Record] = {}
@@ -108,7 +108,7 @@ class FakeStore:
         return self.stored_sessions.get(group, {})
 
     def flush(self, group: int, change: ShardChange) -> None:
-        """What write_frozen does with the change of one shard."""
+        """Store one shard's change, as write_frozen does."""
         data_bytes = sum(
             len(key) + len(self.records[key].value) for key in self.keys if change.start <= key < change.end
         )
@@ -121,7 +121,7 @@ class FakeStore:
                 stored[session] = data
 
     def copy(self) -> FakeStore:
-        """As a snapshot carries it."""
+        """Return a copy, as a snapshot would transfer it."""
         copy = FakeStore()
         copy.records = dict(self.records)
         copy.keys = list(self.keys)
@@ -130,7 +130,7 @@ class FakeStore:
         return copy
 
     def dump(self, group: int) -> bytes:
-        """Every byte of a shard's state, in an order of its own."""
+        """Serialize a shard's whole state in a canonical order."""
         parts = (
             [(key, self.records[key]) for key in self.keys],
             replicated(self.images[group]),

@@ -15,14 +15,14 @@ from raft.types import ConfState
 from tests.state.fake_store import FakeStore
 
 GROUP = 2
-STAMP = 1_000_000  # ms; where the tests' time begins
+STAMP = 1_000_000  # ms; the start time of the tests
 SESSION = b"session-00000001"
 OTHER = b"session-00000002"
 PREFIX = b"\0\0\0\1"
 
 
 def descriptor(start: bytes = b"", end: bytes = b"", *, version: int = 1) -> ShardDescriptor:
-    """Of a shard of keyspace 1; start and end are user keys."""
+    """Return the descriptor of a shard in keyspace 1. `start` and `end` are user keys."""
     full_end = PREFIX + end if end else b"\0\0\0\2"
     return ShardDescriptor(GROUP, 1, PREFIX + start, full_end, version, 1, (Replica("n1", 1),))
 
@@ -38,7 +38,7 @@ def write(
 
 
 class Machine:
-    """`store` holds what is applied, and, after `flush`, what a restart would find."""
+    """`store` holds the applied state and, after `flush`, what a restart would load."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Machine:
         self.flush()
 
     def entry(self, *writes: Write, stamp: int = STAMP) -> list[list[Result]]:
-        """As a follower applies it: through the bytes."""
+        """Apply an entry from its encoded bytes, as a follower does."""
         return self.entry_of(encode_payload(stamp, writes))
 
     def entry_of(self, data: bytes) -> list[list[Result]]:
@@ -73,12 +73,12 @@ class Machine:
     def do(
         self, *operations: Mutation, low: int = 0, issued_at: int = STAMP, stamp: int = STAMP, version: int = 1
     ) -> list[Result]:
-        """One entry with one write of SESSION."""
+        """Apply an entry with one write of SESSION."""
         (results,) = self.entry(write(*operations, low=low, issued_at=issued_at, version=version), stamp=stamp)
         return results
 
     def plain(self, *operations: Mutation) -> list[Result]:
-        """One entry with one write that has no session."""
+        """Apply an entry with one write that has no session."""
         (results,) = self.entry(write(*operations, session=b"", issued_at=0), stamp=self.state.stamp)
         return results
 
@@ -98,5 +98,5 @@ class Machine:
 
 
 def codes(results: Sequence[Result]) -> list[int | None]:
-    """The code of each Failure, None for everything else."""
+    """Return the code of each Failure, and None for other results."""
     return [result.code if isinstance(result, Failure) else None for result in results]

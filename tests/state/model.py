@@ -36,7 +36,7 @@ SLICE = 100
 
 @dataclass
 class Frame:
-    """A write as a client made it."""
+    """A write as the client sent it."""
 
     session: bytes
     low: int
@@ -60,8 +60,8 @@ class Model:
     data: dict[bytes, Found] = field(default_factory=dict)
     answers: dict[tuple[bytes, int], tuple[int, Result]] = field(default_factory=dict)
     lows: dict[bytes, int] = field(default_factory=dict)
-    newest: dict[bytes, int] = field(default_factory=dict)  # its keys are the sessions known
-    over: tuple[int, int] = (0, 0)  # answers and sessions, bytes: by so much a merge has raised the bounds
+    newest: dict[bytes, int] = field(default_factory=dict)  # has a key for each known session
+    over: tuple[int, int] = (0, 0)  # how far a merge has raised the limits: (results plus sessions, bytes)
     _spent: int = 0
 
     # -- an entry
@@ -87,7 +87,7 @@ class Model:
         self._evict()
 
     def raise_bounds(self) -> None:
-        """After a merge: what is there may stay, for now."""
+        """After a merge, raise the limits temporarily to fit the current contents."""
         self.over = (
             max(0, self._size() - self.limits.answers_max),
             max(0, self.weight() - self.limits.answer_bytes_max),
@@ -100,7 +100,7 @@ class Model:
                 del self.answers[known, seq]
 
     def _one(self, frame: Frame, operation: Mutation) -> Result:
-        """The rules, in the order of the design."""
+        """Apply one mutation, with the checks in the specified order."""
         key = (frame.session, operation.seq)
         if frame.session and key in self.answers:
             answer = self.answers[key][1]
@@ -123,7 +123,7 @@ class Model:
             self.newest[frame.session] = max(frame.issued_at, self.newest.get(frame.session, 0))
         return result
 
-    # -- what is remembered
+    # -- stored results
 
     def _expire(self) -> None:
         bound = (self.stamp - self.limits.window_ms) // SLICE * SLICE
@@ -202,7 +202,7 @@ class Model:
         return Restored(self.revision, self.end)
 
     def _change(self, key: bytes, value: bytes | None, revision: int) -> int:
-        """Set or delete; the revision, or 0 where there was nothing to delete."""
+        """Set or delete the key. Return the revision, or 0 if there was nothing to delete."""
         old = self.data.pop(key, None)
         if value is None:
             return 0 if old is None else revision
@@ -290,7 +290,7 @@ def holds(operation: Cas, old: Found | None) -> bool:
 
 
 def after(key: bytes) -> bytes:
-    """The least key behind `key`; the tests do not use the one that has none."""
+    """Return the smallest key after `key`. The tests never use the largest possible key."""
     if len(key) < KEY_BYTES_MAX:
         return key + b"\0"
     while key[-1] == 0xFF:
@@ -313,10 +313,10 @@ def weight(result: Result) -> int:
 
 
 def refused(code: Code, *, definite: bool = True) -> Failure:
-    """As `plain` makes a Failure comparable: without its text."""
+    """Return a Failure without a message, for comparison with the output of `plain`."""
     return Failure(int(code), "", definite)
 
 
 def plain(result: Result) -> Result:
-    """Without the text of a Failure, which is for people."""
+    """Strip the human-readable message from a Failure."""
     return Failure(result.code, "", result.definite) if isinstance(result, Failure) else result

@@ -26,7 +26,7 @@ def split_of(state: ShardState, key: bytes, child: int, *, left_bytes: int = 0) 
 
 
 def apply_split(state: ShardState, split: Split, *, stamp: int = STAMP) -> ShardState | Failure:
-    """As a follower does: through the bytes of the entry."""
+    """Apply the split from its encoded entry, as a follower does."""
     found = decode_payload(encode_payload(stamp, [split])).admin_command
     assert found == split
     return state.apply_split(state.applied_index + 1, max(1, state.applied_term), stamp, found)
@@ -98,7 +98,7 @@ class Ground:
         self.pairs.append(Pair(child, right, []))
 
     def flush(self) -> None:
-        """One cut over all shards; then every one begins again from it."""
+        """Flush all shards at one point, then reload each from that flush."""
         for pair in self.pairs:
             self.store.flush(pair.state.group, pair.state.change())
         for pair in self.pairs:
@@ -121,7 +121,7 @@ class Ground:
         assert {key[4:]: _found(record) for key, record in self.store.records.items()} == whole
 
     def check_sessions(self) -> None:
-        """After a flush: exactly the model's answers are stored, for each shard."""
+        """Check that, after a flush, each shard has stored exactly the model's results."""
         for pair in self.pairs:
             stored = {key: decode_session(data) for key, data in self.store.sessions(pair.state.group).items()}
             assert remembered(stored) == pair.model.answers

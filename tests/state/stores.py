@@ -12,7 +12,7 @@ from tests.storage.backends import durable
 
 
 class FailingStore(FakeStore):
-    """Fails at the given number of reads from now; a negative number = never."""
+    """Fails after `reads_left` more reads, or never if that is negative."""
 
     def __init__(self) -> None:
         super().__init__()

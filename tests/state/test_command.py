@@ -40,7 +40,7 @@ def test_a_leader_checks_its_own_limits_a_follower_only_the_hard_ones() -> None:
     with pytest.raises(TooLarge):
         DecodedWrite.decode(large, Limits(value_bytes_max=4))
     assert DecodedWrite.decode(large).operations == [Put(1, b"a", b"12345")]
-    many: list[Mutation] = [Put(0, b"a", b"")] * 5_000  # more than a frame may have here, less than somewhere else
+    many: list[Mutation] = [Put(0, b"a", b"")] * 5_000  # over this node's frame limit, but not over every node's
     with pytest.raises(Invalid):
         DecodedWrite.decode(write(*many), Limits())
     assert len(DecodedWrite.decode(write(*many)).operations) == 5_000
@@ -80,7 +80,7 @@ def test_a_key_that_no_store_can_hold_is_damage(operation: Mutation) -> None:
     ],
 )
 def test_what_cannot_be_understood_is_damage(data: bytes) -> None:
-    """A command or field of a later version too: a replica that skipped it would drift away from the others."""
+    """This includes commands and fields of a later version: a replica that skipped them would diverge."""
     with pytest.raises(DamagedRecord):
         decode_all(data)
 
@@ -97,7 +97,7 @@ def test_any_bytes_are_decoded_or_damage(data: bytes, head: bytes) -> None:
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, len(SOUND) - 1), st.integers(0, 255)), min_size=1, max_size=4))
 def test_an_entry_with_flipped_bytes_is_applied_or_damage(flips: list[tuple[int, int]]) -> None:
-    """What does decode gets a result, whatever it says: applying asserts nothing about what a client may have sent."""
+    """Any entry that decodes gets a result: apply makes no assertions about client input."""
     data = bytearray(SOUND)
     for position, value in flips:
         data[position] = value

@@ -49,7 +49,7 @@ def test_flushes_restarts_and_snapshots_change_nothing(seed: int) -> None:
 
 
 def test_a_crash_is_made_good_by_replaying_the_log() -> None:
-    """What was flushed, and the entries behind it: the state of a replica that never stopped."""
+    """The flushed state plus the later entries must equal the state of a replica that never stopped."""
     log = random_log(99, 150)
     whole = digest(replay(log, flush_every=1_000, reload=0))
     for crash in (1, 60, 149):
@@ -61,7 +61,7 @@ def test_a_crash_is_made_good_by_replaying_the_log() -> None:
 
 
 def test_the_digest_sees_every_part() -> None:
-    """The comparison is only as good as what it compares."""
+    """The other tests depend on the digest detecting a changed session or record."""
     machine = replay(random_log(3, 60), flush_every=1_000, reload=0)
     before = digest(machine)
     session = min(machine.store.stored_sessions[GROUP])

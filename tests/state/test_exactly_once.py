@@ -31,10 +31,10 @@ OK = None
 
 @dataclass
 class Case:
-    """A mutation at `stamp`, after one with seq 5 was answered (revision 1) and the client's low was 3."""
+    """A mutation at `stamp`, after seq 5 was answered with revision 1 and the client's `low` was 3."""
 
     name: str
-    expected: int | Code | None  # a revision, or a refusal
+    expected: int | Code | None  # a revision, or an error code
     seq: int = 6
     low: int = 3
     issued_at: int = STAMP
@@ -87,7 +87,7 @@ def test_the_order_of_the_rules(case: Case) -> None:
         assert machine.state.revision == 1
     else:
         assert result == case.expected
-    # A second attempt gets the same answer, unless the answer was a refusal that time or a new route can lift.
+    # A retry gets the same result, unless that was a rejection that time or a new route can resolve.
     again = machine.do(
         Put(case.seq, case.key, b"2"),
         low=case.low,
@@ -99,7 +99,7 @@ def test_the_order_of_the_rules(case: Case) -> None:
 
 
 def test_a_refusal_is_not_remembered() -> None:
-    """STALE_ROUTE, and too far ahead, leave the mutation free to be done later."""
+    """A mutation rejected with STALE_ROUTE, or for a timestamp too far ahead, can still be applied later."""
     machine = Machine()
     assert machine.do(Put(1, b"k", b""), version=9) != [1]
     assert machine.do(Put(1, b"k", b""), issued_at=STAMP + AHEAD + 1) == [ISSUED_AHEAD]
@@ -108,7 +108,7 @@ def test_a_refusal_is_not_remembered() -> None:
 
 
 def test_the_answer_of_a_failed_condition_is_remembered() -> None:
-    """It was executed: when the value changes, the answer of that attempt does not."""
+    """The Cas was executed, so a retry returns the same result even after the value changes."""
     machine = Machine()
     cas = Cas(1, b"k", b"x", revision=7)
     assert machine.do(cas) == [Mismatch(0, None)]
@@ -138,22 +138,22 @@ def test_a_known_answer_that_is_too_large_now_is_not_called_definite() -> None:
     assert machine.do(cas) == first
 
 
-# -- any traffic
+# -- arbitrary traffic
 
 
 @dataclass
 class Mutator:
-    """A client as the library is: it numbers, stamps at the first sending, repeats, regroups, and moves low on."""
+    """Acts like the client library: numbers mutations, timestamps them once, retries, regroups and advances `low`."""
 
     session: bytes
     rng: random.Random
     next_seq: int = 1
-    waiting: dict[int, int] = field(default_factory=dict)  # seq -> issued_at, 0 = to be stamped
-    sent: Counter[int] = field(default_factory=Counter)  # seq -> copies on the network, ever
-    answers: dict[int, set[int]] = field(default_factory=dict)  # seq -> revisions heard of
+    waiting: dict[int, int] = field(default_factory=dict)  # seq -> issued_at, or 0 if not yet timestamped
+    sent: Counter[int] = field(default_factory=Counter)  # seq -> total copies sent
+    answers: dict[int, set[int]] = field(default_factory=dict)  # seq -> revisions received
 
     def frame(self, stamp: int) -> Write:
-        """Some of what waits. A frame has one issued_at, and a mutation has the same in all its frames."""
+        """Build a frame of some pending mutations. A frame has one issued_at, which a mutation keeps across frames."""
         for _ in range(self.rng.randrange(3)):
             self.waiting[self.next_seq] = 0
             self.next_seq += 1
@@ -171,7 +171,7 @@ class Mutator:
         return b"%s/%d" % (self.session, seq)
 
     def hear(self, seq: int, value: Result) -> None:
-        """An answer, if it is not lost. A first and only attempt that was refused is stamped again or given up."""
+        """Handle a response that was not lost. A rejected sole attempt gets a new timestamp or is abandoned."""
         if isinstance(value, int):
             self.answers.setdefault(seq, set()).add(value)
         if seq not in self.waiting or self.rng.random() < 0.3:
@@ -238,7 +238,7 @@ def test_low_frees_answers() -> None:
     assert machine.state.answer_count == 8
     machine.do(Put(9, b"k", b""), low=5)
     assert machine.state.answer_count == 5
-    machine.do(Put(10**15, b"k", b""), low=10**15)  # no walk over all numbers between
+    machine.do(Put(10**15, b"k", b""), low=10**15)  # must not iterate over the skipped sequence numbers
     assert (machine.state.answer_count, machine.state.session_count) == (1, 1)
 
 
@@ -259,7 +259,7 @@ def test_time_frees_answers_and_sessions() -> None:
 
 
 def test_a_session_stays_while_its_low_protects() -> None:
-    """Its answers are gone by low; a late duplicate of one of them would be taken for new if `low` were forgotten."""
+    """`low` has freed the session's results. If it were forgotten, a late duplicate would be executed as new."""
     machine = Machine()
     late = write(Put(1, b"k", b""), issued_at=STAMP + 400)
     machine.entry(late, stamp=STAMP + 400)
@@ -284,7 +284,7 @@ def test_size_evicts_the_oldest_and_raises_the_floor() -> None:
 
 
 def test_an_evicted_session_stays_while_its_low_protects() -> None:
-    """Eviction takes its last answer, but the floor is not yet as high as one that its low has freed."""
+    """Eviction removes the session's last result while the floor is still below a result that `low` has freed."""
     machine = Machine(StateLimits(answers_max=8))
     late = write(Put(5, b"k", b""), issued_at=STAMP + 1_000)
     machine.entry(late, stamp=STAMP)
@@ -295,7 +295,7 @@ def test_an_evicted_session_stays_while_its_low_protects() -> None:
     machine.reload()
     assert codes(machine.entry(late, stamp=STAMP)[0]) == [Code.SESSION_EXPIRED]
     assert machine.state.session_count == 2
-    # It goes when its turn comes, as an item of that age.
+    # The session is evicted in turn, like a result of the same age.
     machine.entry(write(Put(9, b"k", b""), session=OTHER, low=9, issued_at=STAMP + 1_001), stamp=STAMP)
     for number in range(10, 16):
         machine.entry(write(Put(number, b"k", b""), session=OTHER, issued_at=STAMP + 1_001), stamp=STAMP)

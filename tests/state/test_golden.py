@@ -155,7 +155,7 @@ def test_session_that_restored() -> None:
 
 
 def test_meta() -> None:
-    """Bytes from before `data_bytes` was added are still read, with its default."""
+    """Metadata encoded before `data_bytes` was added still decodes, with the default value."""
     assert decode_meta(META_1) == META
     assert encode_meta(META)[2:] == META_1[2:] + b"\x00"  # the array has one more field
     sized = msgspec.structs.replace(META, data_bytes=77)
@@ -180,7 +180,7 @@ def test_a_shard_loads_from_them() -> None:
 
 
 def test_meta_with_merges() -> None:
-    """Each field at the end is written only when it, or one behind it, is used."""
+    """A trailing field is encoded only if it or a later field is in use."""
     frozen = msgspec.structs.replace(META, merging=Merging(900, 12, 3, b"\0\0\0\1", 4, 5))
     both = msgspec.structs.replace(frozen, absorbed=(Absorbed(2, 7), Absorbed(3, 9)))
     assert encode_meta(frozen)[2:] == META_1[2:] + bytes.fromhex("0096cd03840c03c404000000010405")

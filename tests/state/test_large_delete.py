@@ -1,4 +1,4 @@
-"""A delete that is spread over several entries: against the model, and what goes on or waits meanwhile."""
+"""A delete that spans several entries: against the model, and which operations proceed or wait meanwhile."""
 
 import asyncio
 import contextlib

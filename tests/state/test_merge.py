@@ -201,7 +201,7 @@ class MergeGround(Ground):
         assert left.state.apply_commit_merge(*_next(left.state), self.stamp, commit, right.state) is None
         one, other = left.model, right.model
         one.stamp = max(one.stamp, self.stamp)
-        one.end_entry()  # as after every entry; the other's time may be behind or ahead
+        one.end_entry()  # as after every entry; the source's time may be behind or ahead
         one.stamp = max(one.stamp, other.stamp)
         one.revision = max(one.revision, other.revision)
         one.floor = max(one.floor, other.floor)
@@ -237,7 +237,7 @@ class MergeGround(Ground):
             self.take_in(left, right)
 
     def knock(self, frozen: Pair) -> None:
-        """An entry behind the PrepareMerge."""
+        """Apply an entry after the PrepareMerge."""
         state = frozen.state
         session = b"session-%08d" % self.rng.randrange(12)
         frame = write(Put(99, state.descriptor.start[4:], b""), session=session, low=50, issued_at=self.stamp)
@@ -271,11 +271,14 @@ def test_against_model(seed: int) -> None:
 
 
 def test_a_table_that_a_merge_made_too_large_is_drawn_in_entry_by_entry() -> None:
-    """Goal: no entry evicts much, and how far it has come survives a restart. Method: two halves that both fill up."""
+    """No single entry evicts much, and the eviction's progress survives a restart.
+
+    Both halves fill their session tables before the merge.
+    """
     machine, left, right = _neighbours()
 
     def put(state: ShardState, number: int) -> int:
-        """How much the shard remembers then."""
+        """Apply a put in a new session, and return the number of stored results and sessions."""
         frame = write(
             Put(1, state.descriptor.start[4:], b""), session=b"%016d" % number, version=state.descriptor.version
         )
@@ -299,9 +302,11 @@ def test_a_table_that_a_merge_made_too_large_is_drawn_in_entry_by_entry() -> Non
 
 
 def test_the_first_flush_behind_a_merge_writes_every_session_as_it_was_then() -> None:
-    """Goal: a crash after the flush loses nothing that came behind it. Method: a session that asked for a known answer
-    since the last flush, and so was not changed, goes on before the thread has encoded it; from what is flushed, the
-    same entry is replayed."""
+    """A crash after the flush loses no later write.
+
+    Since the last flush a session has only retried a known mutation, so it is unchanged. It writes again before the
+    flush thread encodes it. That entry is then replayed on the flushed state.
+    """
     machine, left, right = _neighbours()
 
     def put(state: ShardState, seq: int) -> list[list[Result]]:

@@ -27,7 +27,7 @@ LIMITS = StateLimits(
     delete_range_bytes_max=70,
 )
 START, END = b"b", b"y"
-LONG = b"p" * 480  # a key that has no longer neighbour
+LONG = b"p" * 480  # maximum length, so no key extends it
 KEYS = (b"b", b"b\0", b"c", b"cc", b"d", b"m", b"m\xff", b"m\xff\xff", LONG, LONG[:-1] + b"\xff", b"x\xff")
 OUTSIDE = (b"a", b"y", b"\xff")
 
@@ -35,7 +35,7 @@ BOUNDS = (b"", b"b", b"c", b"cc", b"m", b"p", LONG, b"x", b"y", b"z")
 
 
 def one_of_these(choices: tuple[bytes, ...]) -> st.SearchStrategy[bytes]:
-    """By number: hypothesis prints its strategies, and the long keys are too long for that."""
+    """Draw by index: Hypothesis prints its strategies, and the long keys are too long for that."""
     return st.integers(0, len(choices) - 1).map(choices.__getitem__)
 
 
@@ -113,7 +113,7 @@ class AgainstModel(RuleBasedStateMachine):
 
     @rule()
     def install(self) -> None:
-        """What a snapshot carries, loaded on another replica."""
+        """Reload from a copy of the flushed state, like a replica that installs a snapshot."""
         self.machine.flush()
         self.machine.store = self.machine.store.copy()
         self.machine.reload()
@@ -126,7 +126,7 @@ class AgainstModel(RuleBasedStateMachine):
         reverse=st.booleans(),
     )
     def scan(self, start: bytes, end: bytes, limit: int, bytes_max: int, reverse: bool) -> None:
-        """Pages agree, and following the cursors gives the whole range once."""
+        """Each page matches the model, and following the cursors returns the whole range exactly once."""
         operation = Scan(0, start, end, limit, bytes_max, reverse)
         if not self.model.inside(operation):
             assert self.machine.state.check_keys(1, [operation]) is not None

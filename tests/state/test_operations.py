@@ -79,7 +79,7 @@ def test_a_failed_compare_and_set_carries_the_current_value() -> None:
 
 
 def test_a_condition_without_anything_to_compare_never_holds() -> None:
-    """Staging refuses it; if it is in the log all the same, it gets a result like any other."""
+    """Staging rejects such a Cas. If one reaches the log anyway, it gets an ordinary result."""
     assert Machine().plain(Cas(0, b"a", b"1", revision=None)) == [Mismatch(0, None)]
 
 
@@ -117,7 +117,7 @@ def test_a_batch_first_reads_then_writes() -> None:
 
 
 def test_a_batch_whose_condition_fails_does_nothing() -> None:
-    """The first failing condition is reported, with its place and a value that was really there."""
+    """The first failing condition is reported, with its position and a value that the key really had."""
     machine = Machine()
     machine.plain(Put(0, b"a", b"1"))
     batch = Batch(
@@ -146,7 +146,7 @@ def test_delete_range_ends_early_when_it_has_read_enough() -> None:
 
 
 def test_a_store_that_counts_otherwise_does_not_change_where_delete_range_ends() -> None:
-    """The place is part of the replicated result; how a store cuts its pages is its own business."""
+    """The end position is part of the replicated result, so it must not depend on how a store pages its scans."""
 
     class Generous(FakeStore):
         def scan(
@@ -226,7 +226,7 @@ def test_the_greatest_possible_key_ends_a_range() -> None:
     ],
 )
 def test_outside_of_the_range_nothing_is_done(operation: Put | Delete | Cas | Batch | DeleteRange) -> None:
-    """For the operation, not for its neighbours: each is a command of its own."""
+    """Only the out-of-range operation is rejected: the others in the frame are independent commands."""
     machine = Machine(shard=descriptor(b"b", b"m"))
     assert machine.state.check_keys(1, [operation]) == Code.STALE_ROUTE
     assert codes(machine.plain(Put(0, b"b", b""), operation, Put(0, b"l", b""))) == [None, Code.STALE_ROUTE, None]
@@ -255,7 +255,7 @@ def test_another_epoch_is_refused_before_and_when_applying() -> None:
 
 
 def test_results_of_an_entry_carry_a_bounded_number_of_bytes() -> None:
-    """1,000 failing conditions on a value of 1 MiB must not become an answer of 1 GiB."""
+    """1,000 failing conditions on a 1 MiB value must not produce a 1 GiB response."""
     machine = Machine(StateLimits(result_bytes_max=100))
     machine.plain(Put(0, b"a", b"v" * 60))
     fail = Cas(0, b"a", b"", revision=99)
@@ -301,7 +301,7 @@ def test_only_membership_changes_with_a_conf_change() -> None:
 
 
 def test_a_restore_puts_what_is_absent_or_older_and_raises_the_revision() -> None:
-    """Done again, or late, it changes nothing: what was written since is newer than any record."""
+    """A repeated or late restore overwrites nothing: later writes are newer than any restored record."""
     machine = Machine()
     records = [Item(b"a", b"1", 30, 7, 4), Item(b"b", b"", 41, 41, 1)]
     assert machine.plain(Restore(0, b"", 1_000, records)) == [Restored(1_000, b"")]

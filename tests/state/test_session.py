@@ -24,7 +24,7 @@ def test_the_oldest_answer(seed: int) -> None:
     rng = random.Random(seed)
     session = Session(0)
     for _ in range(400):
-        seq = rng.randrange(12)  # few, so that a seq goes and comes back with another age
+        seq = rng.randrange(12)  # few values, so that a seq is removed and reused with another age
         if seq in session.answers:
             del session.answers[seq]
         else:
@@ -36,7 +36,7 @@ def test_the_oldest_answer(seed: int) -> None:
 
 
 def test_answers_that_came_in_order_are_not_sorted() -> None:
-    """There may be 200,000, and whoever wants the oldest of them holds up all shards of the node."""
+    """A session may hold 200,000 results, and sorting them to find the oldest would stall all shards on the node."""
     session = Session(0)
     for issued_at in range(1, 2_001):
         seqs = list(range(issued_at * 4, issued_at * 4 + 4))
@@ -90,7 +90,7 @@ def test_many_answers_are_taken_up_in_steps(in_order: bool, monkeypatch: pytest.
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="this Python's collector looks at every dictionary")
 def test_what_is_remembered_is_nothing_for_the_garbage_collector() -> None:
-    """100,000 clients on a node that many shards share held it for half a second."""
+    """With 100,000 clients on a node with many shards, tracked objects cause garbage collection pauses of 0.5 s."""
     session = Session(0)
     session.remember(1, Answer(1, 5))
     session.remember(2, Answer(2, Mismatch(0, Found(b"value", 1, 1, 1))))
@@ -100,7 +100,7 @@ def test_what_is_remembered_is_nothing_for_the_garbage_collector() -> None:
 
 
 def test_a_table_that_is_over_takes_nothing_from_others() -> None:
-    """Those of a split share their sessions, and a merge takes over those of its source."""
+    """The halves of a split share their sessions, and a merge target takes over those of its source."""
 
     def answer(table: Sessions, number: int) -> None:
         session, added = table.enter(b"%016d" % number, 1)

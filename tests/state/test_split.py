@@ -105,7 +105,7 @@ def test_group_of(key: bytes, group: bytes | None) -> None:
 
 
 def test_legal_cuts_part_no_group() -> None:
-    """By trial over all short keys: a cut is legal exactly if no two keys of a group come to lie on both its sides."""
+    """Exhaustive over short keys: a legal cut separates no two keys of a group."""
     letters = b"a{}~"
     keys = [b""]
     for _ in range(4):
@@ -125,7 +125,7 @@ def test_legal_cuts_part_no_group() -> None:
             assert low < cut < high
             assert is_legal_cut(low)
             assert is_legal_cut(high)
-            # Nothing nearer is legal.
+            # No closer cut is legal.
             assert not [key for key in keys if low < key < high and is_legal_cut(key)]
             assert high == group_end(low)
     assert not is_legal_cut(b"")
@@ -156,7 +156,7 @@ def test_against_model(seed: int) -> None:
 
 
 def _check_replay(ground: Ground) -> None:
-    """The first shard's log, from its beginning, over a store that holds all that the others have done since."""
+    """Replay the first shard's log on a new store. It must reproduce that shard and leave its children's keys alone."""
     first = ground.pairs[0]
     start, end = first.state.descriptor.start, first.state.descriptor.end
     machine = Machine(LIMITS, shard=descriptor(b"k05", b"k55"))
@@ -170,7 +170,7 @@ def _check_replay(ground: Ground) -> None:
             bounds = machine.state.descriptor
             apply_split(machine.state, payload.admin_command, stamp=payload.stamp)
             behind = machine.state.descriptor.end
-            # What is cut off is the child's from here on: the rest of the replay must leave it alone.
+            # The range that was split off now belongs to the child, and the rest of the replay must not change it.
             before |= {key: record for key, record in machine.store.records.items() if behind <= key < bounds.end}
     assert {key: record for key, record in machine.store.records.items() if key >= end} == before
     kept = {key: record for key, record in machine.store.records.items() if start <= key < end}
@@ -178,14 +178,16 @@ def _check_replay(ground: Ground) -> None:
     assert replicated(machine.state.image()).meta == replicated(first.state.image()).meta
 
 
-# -- what is shared
+# -- shared sessions
 
 
 @pytest.mark.parametrize("start", [b"", b"a"])
 @pytest.mark.parametrize("done", [False, True])
 def test_the_left_half_reports_what_became_of_a_delete_range(start: bytes, done: bool) -> None:
-    """Goal: a range without keys, under the number of an earlier attempt, asks and changes nothing; and if that attempt
-    had not been executed, it never will be. The client relies on both (DeleteSpan)."""
+    """An empty range with the seq of an earlier attempt returns that attempt's outcome and changes nothing.
+
+    If the attempt had not been executed, it never will be. The client (DeleteSpan) relies on both.
+    """
     machine = Machine()
     machine.plain(Put(0, b"a", b""), Put(0, b"x", b""))
     attempt, question = DeleteRange(1, start, b""), DeleteRange(1, start, start or b"\0")
@@ -233,7 +235,10 @@ def test_first_flush_of_a_child_writes_every_session() -> None:
 
 
 def test_what_is_flushed_is_what_was_there_when_it_began() -> None:
-    """Goal: sessions are encoded long after the freeze, as they were then. Method: change every kind of one between."""
+    """Sessions are encoded long after the freeze, but with their contents at the freeze.
+
+    In between, the test grows, shrinks and evicts sessions.
+    """
     machine = Machine(msgspec.structs.replace(LIMITS, answers_max=40))
     for number in range(10):
         machine.entry(write(Put(1, b"x", b""), Put(2, b"y", b""), session=b"session-%08d" % number))
@@ -243,8 +248,8 @@ def test_what_is_flushed_is_what_was_there_when_it_began() -> None:
     sooner = machine.state.change().sessions
     expected = dict(sooner)
     assert len(expected) == 10
-    machine.entry(write(Put(4, b"x", b""), session=b"session-%08d" % 0))  # more of it
-    machine.entry(write(Put(4, b"x", b""), session=b"session-%08d" % 1, low=4))  # less of it
+    machine.entry(write(Put(4, b"x", b""), session=b"session-%08d" % 0))  # grows
+    machine.entry(write(Put(4, b"x", b""), session=b"session-%08d" % 1, low=4))  # shrinks
     for number in range(10, 30):  # the oldest are evicted
         machine.entry(write(Put(1, b"x", b""), session=b"session-%08d" % number))
     assert dict(sooner) == expected

@@ -18,7 +18,7 @@ HOUR = 3_600_000
 
 
 def led(stamp: int = WALL, boot: int = BOOT) -> StampClock:
-    """A leader's clock, whose last stamp is `stamp`, given at `boot` and applied 3 ms later."""
+    """Return a leader's clock whose last timestamp is `stamp`, issued at `boot` and applied 3 ms later."""
     clock = StampClock(0, boot - 1)
     assert clock.next(stamp, boot) == stamp
     clock.on_applied(stamp, boot + 3)
@@ -56,8 +56,11 @@ def test_a_remote_stamp_is_trusted_if_the_clock_says_that_it_is_new(age: int, ex
 
 
 def test_one_caller_at_a_time_does_not_slow_time_down() -> None:
-    """Each stamp is given right after the last was applied. What counts is when it was made, not when applied: or
-    else the time until it was applied would be lost each time, and stamps fall behind permanently."""
+    """Each timestamp is issued right after the previous one was applied.
+
+    Elapsed time must count from the issue, not the apply. Otherwise each apply delay would be lost, and timestamps
+    would fall behind permanently.
+    """
     clock = led()
     for step in range(1, 1_000):
         boot = BOOT + 5 * step
@@ -70,7 +73,7 @@ def test_one_caller_at_a_time_does_not_slow_time_down() -> None:
 @pytest.mark.parametrize("step", [1, 2, 7, 333])
 @pytest.mark.parametrize("apply_lag", [0, 3, 40])
 def test_a_jump_is_caught_up_with_at_the_allowed_rate(wall_jump: int, step: int, apply_lag: int) -> None:
-    """At any density of stamps: rounding must neither stop time nor hold it at full speed."""
+    """However often timestamps are issued, rounding must neither stop time nor keep it at full speed."""
     clock = led()
     given: list[tuple[int, int]] = []
     boot = BOOT + 10
@@ -110,7 +113,7 @@ def test_jumps_are_counted_once_each() -> None:
 
 
 def follow(clock: StampClock, *, seconds: int, skew: int = 0, start: int = 0) -> int:
-    """Apply another leader's stamps live, one a second; the real time after it, relative to BOOT."""
+    """Apply another leader's timestamps as they are issued, one per second. Return the real time since BOOT."""
     for second in range(seconds + 1):
         clock.on_applied(WALL + skew + start + second * 1_000, BOOT + start + second * 1_000 + 7)
     return start + seconds * 1_000 + 7
@@ -133,7 +136,7 @@ def test_a_quiet_group_takes_the_wall_clock_over_all_the_time_that_passed() -> N
 
 
 def test_after_an_outage_of_all_the_stamps_are_on_time_at_once() -> None:
-    """Restart after ten hours: old entries are applied now, but were not made now."""
+    """After a 10-hour outage, replayed entries must not be treated as recent."""
     clock = StampClock(WALL - 10 * HOUR, BOOT)
     for number in range(50):
         clock.on_applied(WALL - 10 * HOUR + number * 1_000, BOOT + 20 + number)
@@ -142,7 +145,7 @@ def test_after_an_outage_of_all_the_stamps_are_on_time_at_once() -> None:
 
 
 def test_after_a_partition_the_stamps_are_on_time_at_once() -> None:
-    """Cut off for an hour; then five minutes' worth of old entries come, and then this replica leads."""
+    """The replica is partitioned for an hour, applies five minutes of old entries, and then becomes leader."""
     clock = StampClock(WALL - 50_000, BOOT - 10)
     now = follow(clock, seconds=10)
     for number in range(300):
@@ -152,7 +155,7 @@ def test_after_a_partition_the_stamps_are_on_time_at_once() -> None:
 
 
 def test_no_stamp_is_given_below_one_that_was_applied() -> None:
-    """Another leader's clock was ahead; ours goes on from there at half speed."""
+    """Another leader's clock was ahead. This clock continues from that timestamp at half speed."""
     clock = StampClock(0, BOOT)
     clock.on_applied(WALL + HOUR, BOOT + 10)
     assert clock.next(WALL, BOOT + 10) == WALL + HOUR
@@ -160,7 +163,7 @@ def test_no_stamp_is_given_below_one_that_was_applied() -> None:
 
 
 def test_what_was_given_and_never_applied_is_forgotten() -> None:
-    """Deposed with a stamp on the way, and leader again after another one led for a while."""
+    """The leader is deposed with a timestamp in flight, and is re-elected after another has led for a while."""
     clock = led()
     clock.next(WALL + 2_000, BOOT + 1_000)  # lost with its entry
     now = follow(clock, seconds=20, start=4_000)
@@ -169,7 +172,7 @@ def test_what_was_given_and_never_applied_is_forgotten() -> None:
 
 
 def test_a_lost_stamp_of_a_wrong_clock_binds_nobody() -> None:
-    """Just started, a clock a year ahead, deposed before anything was committed; then another leads, then we again."""
+    """A new leader whose clock is a year ahead is deposed before it commits, and is re-elected after another leader."""
     clock = StampClock(WALL - 50_000, BOOT - 10)
     year = 365 * 24 * HOUR
     assert clock.next(WALL + year, BOOT) == WALL + year
@@ -179,7 +182,7 @@ def test_a_lost_stamp_of_a_wrong_clock_binds_nobody() -> None:
 
 
 def test_our_own_stamps_count_from_when_they_were_made() -> None:
-    """Applied a second later; one foreign entry since, which proves nothing yet."""
+    """The timestamp is applied 1 s after its issue. A single later entry from another leader proves nothing yet."""
     clock = StampClock(0, BOOT - 1)
     clock.next(WALL, BOOT)
     clock.on_applied(WALL, BOOT + 1_000)
@@ -188,7 +191,7 @@ def test_our_own_stamps_count_from_when_they_were_made() -> None:
 
 
 def test_random_drives_stay_within_the_bounds() -> None:
-    """A leader whose wall clock jumps at random: between any two stamps half to twice the real time, +-1 ms."""
+    """Under random wall clock jumps, any two timestamps differ by half to twice the real time, +-1 ms."""
     for seed in range(30):
         rng = random.Random(seed)
         clock = led()

@@ -1,7 +1,7 @@
-"""The two disks that the conformance suite runs on, with one face: open the stores, crash, open them again.
+"""The conformance suite's two backends behind one interface: open the stores, crash, and reopen them.
 
-An LMDB crash is played by a copy: LMDB's own copy of the environments at the last committed transaction is what the
-next stores open, whatever the threads still do to the old files.
+An LMDB crash is simulated with a copy of the environments at the last committed transaction. The next stores open the
+copy, whatever the writer threads still do to the old files.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAP_BYTES = 64 * MIB
 
 
 class Backend:
-    """One disk. `fatal` collects what the stores gave up with."""
+    """One disk. `fatal` collects the stores' fatal errors."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -40,11 +40,11 @@ class Backend:
         raise NotImplementedError
 
     def crash(self, rng: random.Random | None = None) -> None:
-        """What is open is dead; what was synced stays. With `rng` some of what was in progress may have got through."""
+        """Kill the open stores, keeping synced data. With `rng`, some unsynced writes may survive too."""
         raise NotImplementedError
 
     def close(self) -> None:
-        """Close what is open."""
+        """Close the open stores."""
         raise NotImplementedError
 
 
@@ -55,7 +55,7 @@ class MemoryBackend(Backend):
         self._open: list[LogStore | StateStore] = []
 
     def log(self, **options: Any) -> EnvLogStore:
-        options.setdefault("store_bytes", 1)  # LMDB gets each record at once
+        options.setdefault("store_bytes", 1)  # move each record to LMDB at once
         store = MemoryLogStore(self.disk, loop=self.loop, on_fatal=self.fatal.append, **options)
         self._open.append(store)
         return store
@@ -116,7 +116,7 @@ class LmdbBackend(Backend):
             (following / name).mkdir(parents=True)
             # Compacting copies take no write lock; the thread may hold it while it waits for the loop's grant.
             store._env.copy(str(following / name), compact=True)
-            # Behind LMDB: the loop lets none be used again.
+            # Copy the journal after LMDB: no segment can be reused while the loop is blocked.
             for segment, content in _at_one_moment(self.folder / name).items():
                 (following / name / segment).write_bytes(content)
         self.close()
@@ -163,14 +163,14 @@ def image(index: int, *, term: int = 1, meta: bytes = b"") -> ShardImage:
 
 
 async def stored(store: EnvLogStore) -> None:
-    """Wait until LMDB has all of the journal; the store was opened with store_bytes=1."""
+    """Wait until the whole journal has moved to LMDB. The store must have been opened with store_bytes=1."""
     async with asyncio.timeout(20):
         while store.journaled.journal_bytes:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.001)
 
 
 def _at_one_moment(folder: Path) -> dict[str, bytes]:
-    """The journal's files, to which a thread may still write: none has changed between the first and the last look."""
+    """Read the journal files, which a thread may still be writing, until two consecutive reads agree."""
     before: dict[str, bytes] | None = None
     while (now := {file.name: file.read_bytes() for file in folder.glob("journal-*")}) != before:
         before = now

@@ -11,7 +11,7 @@ from tests.storage.backends import Backend, LmdbBackend, MemoryBackend
 
 @pytest.fixture(params=["lmdb", "memory"])
 async def backend(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Backend]:
-    """A disk of each kind; its stores are closed at the end."""
+    """Each kind of backend in turn. Its stores are closed after the test."""
     loop = asyncio.get_running_loop()
     found: Backend = LmdbBackend(loop, tmp_path) if request.param == "lmdb" else MemoryBackend(loop)
     yield found

@@ -1,9 +1,9 @@
-"""A FUSE folder that passes everything on to another folder, and fails as a control file says while it runs.
+"""A pass-through FUSE file system that injects the errors named in a control file.
 
     python -m tests.storage.fuse_process ROOT MOUNT CONTROL
 
-CONTROL holds words like `fsync=EIO`, `write=ENOSPC`; with the word `once` before them the first call that fails
-empties the file.
+CONTROL holds words like `fsync=EIO` or `write=ENOSPC`, and can be changed at run time. If they are preceded by `once`,
+the first failing call empties the file.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ STAMP = b"s" * STAMP_BYTES
 
 
 def write(number: int, *, size: int = 50, count: int = 1) -> GroupWrite:
-    """Of group 1 and 2 in turn; its vote is `number`, so that it can be told from all others."""
+    """Return a write for group 1 or 2, alternating. Its hard state's term is `number`, which identifies it."""
     new = tuple(Entry(number, number * 100 + at, EntryKind.NORMAL, b"%d" % number + bytes(size)) for at in range(count))
     group = 1 + number % 2
     encoded = tuple(records.encode_entry(group, entry) for entry in new)

@@ -1,6 +1,6 @@
-"""A small ext4 of its own, for faults that no other test may feel: full, read-only, without power.
+"""A small private ext4 file system, for faults that must not affect other tests: full, read-only, power loss.
 
-Needs root and loop devices; a test that asks for it is skipped, with the reason, where they are not to be had.
+Needs root and loop devices. Without them, a test that uses it is skipped with the reason.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 _EXT4_IOC_SHUTDOWN = 0x8004587D
-_NO_LOG_FLUSH = 2  # not even the journal is written: what was not synced is gone
+_NO_LOG_FLUSH = 2  # do not even flush the journal, so unsynced data is lost
 
 
 class SmallFileSystem:
@@ -44,7 +44,7 @@ class SmallFileSystem:
             os.close(descriptor)
 
     def fill(self, *, leave_bytes: int) -> Path:
-        """Ballast until at most `leave_bytes` are free."""
+        """Write a ballast file until at most `leave_bytes` are free."""
         ballast = self.mount_point / "ballast"
         with ballast.open("wb") as file:
             while (free := os.statvfs(self.mount_point).f_bavail * 4096) > leave_bytes:
@@ -68,7 +68,7 @@ def small_file_system(folder: Path, *, mebibytes: int) -> Iterator[SmallFileSyst
     try:
         yield made
     finally:
-        # Lazy, so that a test that failed with files open leaves no mount behind either.
+        # Unmount lazily, so that a test that failed with open files leaves no mount behind.
         subprocess.run(["umount", "-l", str(made.mount_point)], capture_output=True, check=False)
 
 

@@ -31,7 +31,7 @@ def fail(error: BaseException) -> None:
 
 
 class Acknowledged:
-    """What the process has said."""
+    """The acknowledgements that the writer process has printed."""
 
     def __init__(self) -> None:
         self.log = 0
@@ -65,7 +65,7 @@ def start(folder: Path) -> subprocess.Popen[bytes]:
 
 
 def listen(process: subprocess.Popen[bytes], seconds: float) -> bytes:
-    """What it says meanwhile."""
+    """Return the process's output during the next `seconds`."""
     assert process.stdout is not None
     heard = b""
     until = time.monotonic() + seconds
@@ -89,7 +89,7 @@ def end(process: subprocess.Popen[bytes]) -> bytes:
 
 
 async def check(folder: Path, acknowledged: Acknowledged) -> None:
-    """All that was acknowledged is there, the log has no gap, and state and log fit."""
+    """Check that all acknowledged data is present, the log has no gap, and the state matches the log."""
     directory = DataDirectory.open(folder, map_bytes=256 * MIB)
     loop = asyncio.get_running_loop()
     log = LmdbLogStore.open_in(directory, loop=loop, on_fatal=fail, map_bytes=256 * MIB)
@@ -154,7 +154,7 @@ async def test_power_cuts_at_random_moments(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_sigkill_of_a_process_that_is_just_starting(tmp_path: Path) -> None:
-    """The directory's creation, too, may be cut off anywhere."""
+    """The kill may also interrupt the creation of the directory at any point."""
     rng = random.Random(40)
     acknowledged = Acknowledged()
     for _ in range(10):

@@ -74,7 +74,7 @@ async def test_a_flipped_log_record_ends_the_log_before_it(tmp_path: Path, bad: 
         assert log.initial_state()[0] == HardState(1, 2, 20)
         assert store.open_group(GROUP + 1, verify_from=0).identity.damaged_at == 0
         store.close()
-    # Healed: the leader fills it up again, and the mark goes.
+    # Repair: the leader refills the log, and the damage mark is cleared.
     store = open_log(tmp_path)
     store.open_group(GROUP, verify_from=0)
     healed = LogWrite(GROUP, entries=[entry(index, 2) for index in range(bad, 25)], identity=ReplicaIdentity(3))
@@ -95,7 +95,7 @@ async def test_a_flipped_term_is_seen_too(tmp_path: Path) -> None:
 
 
 async def test_a_record_under_a_wrong_key_is_damage(tmp_path: Path) -> None:
-    """Two whole records that have changed places are sound by themselves."""
+    """Two records are swapped, each of which is intact on its own."""
     await written_log(tmp_path, identity=ReplicaIdentity(3))
     path = tmp_path / DATA_FILE
     content = path.read_bytes()
@@ -129,7 +129,7 @@ async def test_damage_below_the_flushed_index_is_found_when_it_is_read(tmp_path:
 
 @pytest.mark.parametrize("what", ["hard", "identity", "node", "start"])
 async def test_a_flipped_fixed_record_loses_the_directory(tmp_path: Path, what: str) -> None:
-    """A vote that is not known any more can't be healed: the node must join as a new one."""
+    """A lost vote cannot be recovered, so the node must rejoin as a new one."""
     store = open_log(tmp_path)
     store.set_node_identity(NodeIdentity(1, "ab" * 16, "the-node-name"))
     write = LogWrite(
@@ -220,7 +220,7 @@ async def test_cut_off_files_are_refused_before_they_are_mapped(tmp_path: Path) 
 
 
 async def test_flips_anywhere_in_the_leaf_records_never_give_wrong_data(tmp_path: Path) -> None:
-    """Whatever byte of the records is hit: what is served is what was written, or it is DamagedRecord."""
+    """Whichever byte of a record is flipped, a read returns the written value or raises DamagedRecord."""
     (await written_state(tmp_path)).close()
     path = tmp_path / DATA_FILE
     sound = path.read_bytes()
@@ -229,7 +229,7 @@ async def test_flips_anywhere_in_the_leaf_records_never_give_wrong_data(tmp_path
     for _ in range(40):
         number = rng.randrange(200)
         marker = b"value<%05d>" % number
-        # 24 bytes of revisions before the value, 4 of checksum behind it.
+        # The value is preceded by 24 bytes of revisions and followed by a 4-byte checksum.
         offset = rng.randrange(-24, len(marker) + 4)
         content = bytearray(sound)
         at = content.find(marker)

@@ -33,7 +33,7 @@ def test_bounds(tmp_path: Path) -> None:
             (bound + 1, False),
             (bound, False),
             (bound - 1, True),
-            (bound + 1, True),  # within the margin: as it was
+            (bound + 1, True),  # within the margin: unchanged
             (int(bound * 1.09), True),
             (int(bound * 1.11), False),
             (bound + 1, False),
@@ -53,14 +53,14 @@ def test_the_reserve(tmp_path: Path) -> None:
     assert reserve.stat().st_blocks * 512 >= MIB  # really taken
     disk.free = 2 * MIB
     assert watch.poll()
-    assert reserve.exists()  # there is still room for what must go on
+    assert reserve.exists()  # there is still room for essential writes
     disk.free = MIB - 1
     assert watch.poll()
     assert not reserve.exists()
     watch.poll()
     disk.free = 5 * GIB + MIB
     watch.poll()
-    assert not reserve.exists()  # it would make the disk full again
+    assert not reserve.exists()  # restoring it would fill the disk again
     disk.free = 6 * GIB
     assert not watch.poll()
     assert reserve.exists()

@@ -38,7 +38,7 @@ from tests.storage.small_fs import small_file_system
 
 
 class Watch:
-    """What a store has called back."""
+    """Records a store's callbacks."""
 
     def __init__(self) -> None:
         self.fatal: list[BaseException] = []
@@ -58,7 +58,7 @@ class Watch:
 
 
 class FailingEnvironment:
-    """Passes everything on, but write transactions fail as they commit, once it is told to."""
+    """Wraps an LMDB environment. Once `fails` is set, write transactions fail at commit."""
 
     def __init__(self, real: lmdb.Environment) -> None:
         self._real = real
@@ -104,7 +104,7 @@ def open_state(folder: Path, watch: Watch, **options: Any) -> LmdbStateStore:
 
 
 class FailingFiles:
-    """The files of a journal whose sync fails on request; counts how often it is asked."""
+    """Journal files whose sync fails on request. Counts the sync calls."""
 
     def __init__(self, real: JournalFiles) -> None:
         self._real = real
@@ -135,7 +135,7 @@ async def test_a_failed_sync_of_the_journal(tmp_path: Path) -> None:
     assert len(watch.fatal) == 1
     assert isinstance(watch.fatal[0], StorageFault)
     assert watch.done == 1
-    assert files.syncs == syncs + 1  # no second try
+    assert files.syncs == syncs + 1  # no retry
     store = open_log(tmp_path, watch)
     # What came with the failed sync may be there or not; it was not acknowledged.
     assert 1 <= store.open_group(1, verify_from=0).last_index() < 50
@@ -143,7 +143,7 @@ async def test_a_failed_sync_of_the_journal(tmp_path: Path) -> None:
 
 
 async def test_a_failed_commit_behind_the_journal(tmp_path: Path) -> None:
-    """LMDB does not get what the journal has: the store ends, and the next one begins with the journal."""
+    """Moving the journal into LMDB fails. The store stops, and the next one recovers from the journal."""
     watch = Watch()
     store = open_log(tmp_path, watch, store_bytes=1)
     env = FailingEnvironment(store._env)
@@ -165,7 +165,7 @@ async def test_a_failed_commit_behind_the_journal(tmp_path: Path) -> None:
 
 
 async def test_a_commit_that_fails_at_the_start_loses_nothing(tmp_path: Path) -> None:
-    """The journal still has what LMDB did not get: the directory is not taken for a lost one."""
+    """The journal still holds what LMDB lacks, so the directory is not reported as lost."""
     watch = Watch()
     store = open_log(tmp_path / "log", watch)
     store.submit([LogWrite(1, entries=[entry(index, 20_000) for index in range(1, 101)])], watch.on_done)
@@ -186,7 +186,7 @@ async def test_a_commit_that_fails_at_the_start_loses_nothing(tmp_path: Path) ->
 
 
 async def _submit_until_failed(store: LmdbLogStore, watch: Watch) -> None:
-    """Fifty more; the store ends at the tenth at the latest. It is closed, and has reported nothing since."""
+    """Submit entries 2 to 49, waiting for the failure after entry 10. Close the store; it must report nothing more."""
     reported = 0
     for index in range(2, 50):
         store.submit([LogWrite(1, entries=[entry(index)])], watch.on_done)
@@ -301,7 +301,7 @@ async def test_the_log_outgrows_its_map(tmp_path: Path) -> None:
     assert store.sizes()["used_bytes"] > 3 * MIB
     for index in range(201, 301):
         store.submit([LogWrite(1, entries=[entry(index, 50_000)])], watch.on_done)
-    store.close()  # it must grow while it closes
+    store.close()  # the map must grow during the close
     store = open_log(tmp_path, watch, map_bytes=256 * KIB)
     assert store.open_group(1, verify_from=0).last_index() == 300
     store.close()
@@ -378,7 +378,7 @@ async def write_until_failure(store: LmdbLogStore, watch: Watch, before_each: Ca
 
 
 async def test_a_full_disk(tmp_path: Path) -> None:
-    """The commit fails and ends the store; with room again everything that was acknowledged is there."""
+    """The commit fails and stops the store. Once space is freed, all acknowledged data is present."""
     with small_file_system(tmp_path / "fs", mebibytes=32) as disk:
         watch = Watch()
         store = open_log(disk.mount_point / "log", watch)
@@ -388,7 +388,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
         reported = watch.done
         store.close()
         assert len(watch.fatal) == 1
-        # LMDB tells a write that was cut short as EIO; the error names what is left.
+        # LMDB reports a short write as EIO, so the error message includes the free space.
         free = re.search(r"\((\d+) bytes are free", str(watch.fatal[0]))
         assert free is not None
         assert int(free[1]) < MIB
@@ -404,7 +404,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
 
 
 async def test_an_fsync_that_fails(tmp_path: Path) -> None:
-    """A file system that goes down: writes and fsync give EIO from one moment on."""
+    """The file system shuts down, after which all writes and fsyncs return EIO."""
     with small_file_system(tmp_path / "fs", mebibytes=64) as disk:
         watch = Watch()
         store = open_log(disk.mount_point / "log", watch)
@@ -423,19 +423,19 @@ async def test_an_fsync_that_fails(tmp_path: Path) -> None:
 
 @contextmanager
 def fuse_folder(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
-    """(folder, control file): a pass-through folder that fails as the control file says."""
+    """Yield (folder, control file) of a pass-through folder that injects the errors named in the control file."""
     if os.geteuid() != 0 or not Path("/dev/fuse").exists():
         pytest.skip("FUSE needs root and /dev/fuse")
     if shutil.which("fusermount3") is None:
         pytest.skip("fusermount3 is not installed (Debian: fuse3)")
-    pytest.importorskip("mfusepy", reason="mfusepy is not installed")  # it looks for libfuse, and fails without
+    pytest.importorskip("mfusepy", reason="mfusepy is not installed")  # the import fails without libfuse
     root, mount, control = tmp_path / "root", tmp_path / "mount", tmp_path / "control"
     root.mkdir()
     mount.mkdir()
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.storage.fuse_process", str(root), str(mount), str(control)],
         cwd=Path(__file__).resolve().parents[2],
-        stderr=subprocess.DEVNULL,  # it complains of its own end
+        stderr=subprocess.DEVNULL,  # it logs errors when it is stopped
     )
     try:
         until = time.monotonic() + 20
@@ -452,7 +452,7 @@ def fuse_folder(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
 
 @pytest.mark.parametrize("fault", ["fsync=EIO", "write=ENOSPC", "write=EIO"])
 async def test_a_call_that_fails_once(tmp_path: Path, fault: str) -> None:
-    """The disk works again at once after one failed call; the store must not go on as if nothing had been."""
+    """The disk recovers right after one failed call, but the store must still stop."""
     with fuse_folder(tmp_path) as (folder, control):
         watch = Watch()
         store = open_log(folder / "log", watch)

@@ -65,7 +65,7 @@ def test_crashes_lose_nothing_that_was_acknowledged(seed: int) -> None:
 
 @pytest.mark.parametrize("marked", [True, False])
 def test_no_flipped_bit_goes_unseen(marked: bool) -> None:
-    """Whatever is hit: the records are all there, damaged entries among them, or the directory is lost."""
+    """After any bit flip, recovery returns every record, marking the damaged ones, or raises DirectoryLost."""
     files = MemoryFiles()
     journal = new_journal(files, blocks=16)
     for number in (1, 2, 3):
@@ -93,12 +93,12 @@ def test_no_flipped_bit_goes_unseen(marked: bool) -> None:
 
 
 def test_a_record_cut_off_is_not_met_again() -> None:
-    """It has the number that the first record of the next life has, too."""
+    """The torn record must not reappear, although the first record after the restart reuses its number."""
     files = MemoryFiles()
     new_journal(files).append([write(1)])
     files.commits_left = 0
     again = new_journal(MemoryFiles())
-    again._files = files  # goes on at the same place
+    again._files = files  # continues at the same position
     with pytest.raises(PowerCut):
         again.append([write(2)])
     files.commits_left = None
@@ -163,7 +163,7 @@ def test_files_that_are_cut_off_missing_or_foreign(tmp_path: Path) -> None:
     assert len(recover(FolderFiles(tmp_path), stamp=STAMP, epoch=1, stored=0)) == 19
 
 
-# -- the store behind it
+# -- the log store on top of the journal
 
 
 def fail(error: BaseException) -> None:
@@ -175,7 +175,7 @@ def open_log(folder: Path, **options: int) -> LmdbLogStore:
 
 
 async def test_lmdb_has_everything_after_a_close(tmp_path: Path) -> None:
-    """So that a program without a journal could go on."""
+    """A release without a journal can then open the directory."""
     store = open_log(tmp_path)
     await durable(lambda done: store.submit([LogWrite(1, entries=entries(1, 5))], done))
     store.submit([LogWrite(1, entries=entries(6, 5))], lambda: None)
@@ -222,7 +222,7 @@ async def test_a_close_takes_along_what_waits(tmp_path: Path, monkeypatch: pytes
 
 
 async def test_a_first_start_without_room_for_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is lost by it: the next start, or one after a crash at that moment, goes on."""
+    """The failed start loses nothing: the next start succeeds, as it would after a crash at that point."""
 
     def no_room(files: FolderFiles, segment: int, offset: int, data: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -58,7 +58,7 @@ def test_every_cut_is_seen(tmp_path: Path, keys: int, value_bytes: int) -> None:
 
 
 def test_a_file_that_is_soundly_short(tmp_path: Path) -> None:
-    """Pages behind the end that no tree reaches (LMDB need not write them) are no loss."""
+    """Missing pages at the end of the file are no loss if no tree references them. LMDB need not write such pages."""
     path = build(tmp_path / "env", keys=20_000, value_bytes=100)
     with lmdb.open(str(path.parent), map_size=1 << 28) as env:
         for _ in range(3):
@@ -70,7 +70,7 @@ def test_a_file_that_is_soundly_short(tmp_path: Path) -> None:
             with env.begin(write=True) as txn:
                 txn.put(b"%09d" % 1, b"again")
         root_pages = env.stat()
-    # Cut off the tail page by page for as long as the check finds every reachable page inside; LMDB must agree.
+    # Truncate page by page while the check still finds every reachable page in the file. LMDB must agree.
     content = path.read_bytes()
     size = len(content)
     while True:

@@ -64,7 +64,10 @@ def test_no_step_sorts_much() -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_window_looks_at_few_keys_where_each_run_has_its_own(reverse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after bulk loads: to take more of every run until one gives enough would be a good part of the table."""
+    """Runs are disjoint after bulk loads.
+
+    Taking more from every run until one has enough would read much of the table.
+    """
     looked: list[int] = []
 
     def counted(spans: Any, taken: Sequence[int], reverse: bool) -> tuple[list[bytes], int | None]:
@@ -86,7 +89,7 @@ def test_a_window_looks_at_few_keys_where_each_run_has_its_own(reverse: bool, mo
 
 
 def test_windows_between_puts() -> None:
-    """A scan sorts the tail; keys that come later are found all the same."""
+    """A scan sorts the tail, and keys added later must still be found."""
     rng = random.Random(4)
     table, expected = MemTable(), dict[bytes, Record | None]()
     for number in range(3_000):
@@ -118,7 +121,7 @@ def test_forget_range() -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_window_passes_what_was_undone(reverse: bool) -> None:
-    """However much of it there is: more than was asked for, in one run."""
+    """The window skips any number of undone keys, even if one run has more of them than were requested."""
     table = MemTable()
     for number in range(5_000):
         held = table.put(b"%05d" % number, record(number))

@@ -1,5 +1,7 @@
-"""The records at hand: bounded, in the order of their coming, whatever is forgotten in between. That they are never
-older than the store is what conformance/test_state_machine looks at after every step."""
+"""The record cache stays bounded and keeps insertion order, whichever keys are invalidated.
+
+conformance/test_state_machine checks after every step that cached records are never stale.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def test_what_is_larger_than_all_is_not_kept() -> None:
 
 
 def test_bounds_hold_whatever_comes_and_goes() -> None:
-    """Keys that are forgotten and come again must not let the queue grow."""
+    """Keys that are invalidated and added again must not grow the eviction queue."""
     rng = random.Random(1)
     cache = RecordCache(20 * EACH)
     for step in range(20_000):
@@ -65,7 +67,7 @@ def test_few_are_taken_in_where_it_saves_little_until_it_does() -> None:
     for number in range(10):
         cache.add(key(number), record(number))
     cache.note(WINDOW - 1, WINDOW - 1)
-    assert cache.every == 1  # it is not judged yet
+    assert cache.every == 1  # the window is not complete yet
     cache.note(1, 1)
     assert cache.every == SPARING
     cache.note(WINDOW, WINDOW // 2)

@@ -19,7 +19,7 @@ def fail(error: BaseException) -> None:
 
 
 class Commits:
-    """A commit that takes place when the test opens the gate."""
+    """A commit function that blocks until the test opens the gate."""
 
     def __init__(self) -> None:
         self.batches: list[list[int]] = []
@@ -61,7 +61,7 @@ async def test_what_comes_during_a_commit_is_the_next_batch() -> None:
 
 
 async def test_close_waits_for_what_is_queued_and_runs_errands() -> None:
-    """The thread may need the loop's thread (to let the map grow) while that waits in close."""
+    """The writer may need the loop's thread to grow the map while that thread waits in close."""
     done: list[int] = []
     asked: list[str] = []
 
@@ -96,7 +96,7 @@ async def test_idle_work_gives_way_to_jobs() -> None:
 
 
 async def turns_beside_a_paced_work(seconds: float, *, turn_seconds: float) -> int:
-    """How many turns the loop takes, busy for so long in each, while a thread has so much to do."""
+    """Count the loop's iterations, each busy for `turn_seconds`, while a paced thread does `seconds` of work."""
     pacer = Pacer(asyncio.get_running_loop())
     finished = threading.Event()
 
@@ -132,7 +132,7 @@ async def test_a_paced_work_leaves_the_loop_its_time() -> None:
 
 
 async def test_a_paced_work_gets_its_share_beside_long_turns() -> None:
-    """Slices of one length would be a small part of the time just when the load is high, and a flush fall behind."""
+    """Fixed-length slices would get a small share of the time under high load, and flushes would fall behind."""
     turns = await turns_beside_a_paced_work(0.2, turn_seconds=0.005)
     assert turns < 0.5 * 0.2 / SLICE_SECONDS_MIN
 
@@ -143,7 +143,7 @@ async def test_a_slice_that_is_held_up_does_not_hold_the_loop() -> None:
 
     def work() -> None:
         pacer.start()
-        go_on.wait()  # the disk takes its time
+        go_on.wait()  # a slow disk
         pacer.checkpoint()
         pacer.stop()
 

@@ -1,9 +1,9 @@
-"""A process that writes with the real stores and prints what was reported as durable, until somebody ends it.
+"""A process that writes with the real stores and prints what they report as durable, until it is killed.
 
     python -m tests.storage.writer_process FOLDER
 
-Lines on stdout: `log N` (all entries up to N are durable), `flush N` (the state is flushed at index N). The index goes
-on from what is found. It acts like a replica: each entry is also applied as a put, and flushes are behind a barrier.
+Lines on stdout: `log N` (all entries up to N are durable), `flush N` (the state is flushed at index N). The index
+continues from the stored state. Like a replica, it applies each entry as a put and flushes only after a log barrier.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FLUSH_EVERY = 300
 
 
 def say(what: str, index: int) -> None:
-    """One write, so that a line is whole or not there."""
+    """Use a single write, so that a line is never partial."""
     os.write(1, f"{what} {index}\n".encode())
 
 

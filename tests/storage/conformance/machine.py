@@ -1,5 +1,4 @@
-"""What the two state machines share: a loop of their own, a backend, and when a step of the store is reported as
-done."""
+"""Shared by the two state machine tests: a private event loop, a backend, and tracking of durable submissions."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ SETTINGS = {
 
 
 class _JumpingSelector(selectors.SelectSelector):
-    """Instead of waiting, the clock is put forward."""
+    """Advances the clock instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +45,7 @@ class _JumpingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """A loop whose time passes only when everybody waits, so that a run of the memory stores is the same each time."""
+    """A loop whose time advances only when all tasks wait, which makes runs on the memory stores deterministic."""
 
     def __init__(self) -> None:
         self._jumping = _JumpingSelector()
@@ -57,7 +56,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Submissions are numbered; `reported` is the number up to which the store has said durable."""
+    """Submissions are numbered. `reported` is the last one that the store has reported durable."""
 
     kind: ClassVar[str]
 
@@ -73,7 +72,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.progress = asyncio.Event()
 
     def done(self) -> Callable[[], None]:
-        """The callback of the next submission."""
+        """Return the callback for the next submission."""
         self.submitted += 1
         number = self.submitted
 
@@ -88,7 +87,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.loop.run_until_complete(asyncio.sleep(seconds))
 
     def wait(self) -> None:
-        """Until everything is reported as durable."""
+        """Wait until every submission is reported durable."""
 
         async def reported() -> None:
             while self.reported < self.submitted:
@@ -98,7 +97,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.loop.run_until_complete(asyncio.wait_for(reported(), 20))
 
     def restart(self, *, crash: bool, seed: int) -> None:
-        """From here on the callbacks of the old stores say nothing."""
+        """Crash or close the stores. Their pending callbacks no longer count."""
         if crash:
             self.backend.crash(random.Random(seed))
         else:

@@ -67,7 +67,7 @@ class LogMachine(StoreMachine):
     @rule(group=groups, back=st.integers(0, 4), count=st.integers(1, 5), size=st.integers(0, 300), hard=st.booleans())
     def append(self, group: int, back: int, count: int, size: int, hard: bool) -> None:
         model = self.model[group]
-        # What is committed is never replaced; a hard state never says more than there is.
+        # Committed entries are never replaced, and the commit index never exceeds the last index.
         first = max(model.last + 1 - back, model.hard_state.commit + 1, model.start + 1)
         if first > model.last + 1:
             return

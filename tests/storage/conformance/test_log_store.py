@@ -115,7 +115,7 @@ async def test_a_conflict_replaces_the_tail_permanently(backend: Backend) -> Non
     assert log.term(5) == 2
     store = reopen(backend)
     assert [(one.index, one.term) for one in all_entries(store)] == [(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)]
-    # The dropped ones do not come back when the log grows over their indices.
+    # The truncated entries do not reappear when the log grows over their indexes.
     await put(store, entries=entries(6, 1, term=3))
     assert [(one.index, one.term) for one in all_entries(reopen(backend))][-2:] == [(5, 2), (6, 3)]
 
@@ -124,7 +124,7 @@ async def test_reset_begins_behind_a_snapshot(backend: Backend) -> None:
     store = backend.log()
     log = store.open_group(GROUP, verify_from=0)
     await put(store, entries=entries(1, 10))
-    await put(store, reset=(6, 4))  # in the middle: what lay behind conflicts with the snapshot
+    await put(store, reset=(6, 4))  # mid-log: the later entries conflict with the snapshot
     assert (log.first_index(), log.last_index(), log.term(6)) == (7, 6, 4)
     log = (store := reopen(backend)).open_group(GROUP, verify_from=0)
     assert (log.first_index(), log.last_index(), log.term(6)) == (7, 6, 4)
@@ -137,7 +137,7 @@ async def test_reset_begins_behind_a_snapshot(backend: Backend) -> None:
 
 
 async def test_a_reset_deletes_what_the_log_held_and_not_all_indices_since_the_first(backend: Backend) -> None:
-    """One by one, in one transaction: fifty millions would hold up every group of the node for a minute."""
+    """Deleting 50 million indexes one by one in one transaction would stall every group on the node for a minute."""
     log = backend.log().open_group(GROUP, verify_from=0)
     log.apply(LogWrite(GROUP, reset=(50_000_000, 3), entries=entries(50_000_001, 1, term=3)))
     assert log.apply(LogWrite(GROUP, reset=(0, 0))).head.stale == (50_000_001, 50_000_002)
@@ -199,7 +199,7 @@ async def test_destroy_leaves_the_tombstone_only(backend: Backend) -> None:
 
 
 async def test_a_new_replica_after_a_destroyed_one(backend: Backend) -> None:
-    """Its log begins at 1 and holds nothing of the old one, however far the sweep has come."""
+    """The new log starts at index 1 and has no old entries, however far the sweep has progressed."""
     store = backend.log()
     await put(store, identity=ReplicaIdentity(3), entries=entries(1, 2_000, term=9))
     store.submit([LogWrite(GROUP, identity=ReplicaIdentity(3, tombstone=True), destroy=True)], _no)
@@ -321,7 +321,7 @@ async def test_broken_writes_are_asserted(backend: Backend) -> None:
     for broken in (
         LogWrite(GROUP, entries=entries(7, 1)),  # a gap
         LogWrite(GROUP, entries=entries(3, 1)),  # compacted
-        LogWrite(GROUP, hard_state=HardState(1, 0, 6)),  # committed behind the end
+        LogWrite(GROUP, hard_state=HardState(1, 0, 6)),  # commit index past the end
         LogWrite(GROUP, compact_to=6),
         LogWrite(GROUP, reset=(3, 0)),
     ):
@@ -346,12 +346,12 @@ async def test_close_finishes_what_is_queued(backend: Backend) -> None:
     store = reopen(backend)
     assert len(all_entries(store)) == 100
     await durable(lambda done: store.submit([], done))
-    assert called == []  # nobody is called back by a closed store
+    assert called == []  # a closed store runs no callbacks
     assert backend.fatal == []
 
 
 async def test_a_done_that_raises_is_fatal(backend: Backend) -> None:
-    """Those behind it are not run any more, and an event loop would only log why."""
+    """The later callbacks are skipped, and the event loop alone would only log the error."""
     logged = asyncio.Event()
     backend.loop.set_exception_handler(lambda *_: logged.set())
     store = backend.log()
@@ -380,4 +380,4 @@ async def test_sizes(backend: Backend) -> None:
 
 
 def _no() -> None:
-    """Nobody waits for it."""
+    """A callback that does nothing."""

@@ -60,18 +60,18 @@ class Snapshot:
 class StateMachine(StoreMachine):
     @initialize()
     def start(self) -> None:
-        self.disk = Disk()  # once all that is submitted is durable
-        self.history: list[tuple[int, Disk]] = [(0, self.disk)]  # (number of the submission that leads to it, state)
+        self.disk = Disk()  # the state once all submissions are durable
+        self.history: list[tuple[int, Disk]] = [(0, self.disk)]  # (submission number, resulting state)
         self.table: dict[bytes, Record | None] = {}
         self.frozen: dict[bytes, Record | None] | None = None
         self.dirty: dict[int, dict[bytes, bytes | None]] = {}  # changed sessions of loaded shards
-        self.live: set[int] = set()  # shards that run: their range may be read and written
+        self.live: set[int] = set()  # running shards, whose ranges may be read and written
         self.snapshots: dict[int, Snapshot] = {}
         self.revision = 0
         self.store: EnvStateStore = self.backend.state()
 
     def moved(self, *steps: Disk) -> Callable[[], None]:
-        """The next submission takes the disk through these states."""
+        """Record that the next submission takes the disk through these states, and return its callback."""
         done = self.done()
         self.history += [(self.submitted, step) for step in steps]
         self.disk = steps[-1]
@@ -116,7 +116,7 @@ class StateMachine(StoreMachine):
 
     @rule(all_the_time=st.booleans())
     def look(self, all_the_time: bool) -> None:
-        """What nobody looks at stays as it was put: a blind put, until it is flushed."""
+        """Switch the read checks on or off. A key that is never read remains a blind put until it is flushed."""
         self.looks = True
         self.reads_are_the_model()
         self.looks = all_the_time
@@ -136,7 +136,7 @@ class StateMachine(StoreMachine):
 
     @rule(group=shards)
     def create(self, group: int) -> None:
-        self.wait()  # a destruction must have ended
+        self.wait()  # any destruction must finish first
         if group in self.disk.images or group in self.disk.incomplete or self.frozen is not None:
             return
         first = self.next_image()
@@ -159,7 +159,7 @@ class StateMachine(StoreMachine):
 
     @rule()
     def write(self) -> None:
-        """The log holds what was frozen; the flush may be written."""
+        """Write the flush, as the host does once the log holds the frozen entries."""
         if self.frozen is None:
             return
         merged = {**self.disk.data, **self.frozen}
@@ -182,14 +182,14 @@ class StateMachine(StoreMachine):
     given_up_changes: dict[int, ShardChange] = {}  # noqa: RUF012 - replaced, never changed
 
     def give_up(self, group: int) -> None:
-        """The shard's install or destruction begins: what of it is in the tables is gone."""
+        """Drop the shard's data from the memtables, as the start of an install or a destruction does."""
         self.live.discard(group)
         self.dirty.pop(group, None)
         self.table = {key: record for key, record in self.table.items() if not inside(group, key)}
         if self.frozen is not None:
             self.frozen = {key: record for key, record in self.frozen.items() if not inside(group, key)}
             if group in self.frozen_changes:
-                # The host still hands it over: the store must leave it out.
+                # The host still passes the change in, and the store must skip it.
                 self.given_up_changes = {**self.given_up_changes, group: self.frozen_changes.pop(group)}
 
     @rule(group=shards)
@@ -299,7 +299,7 @@ class StateMachine(StoreMachine):
                     assert got == (wanted_now[:limit], len(wanted) > limit)
             assert count_in_steps(self.store, start, end, 2)[0] == len(wanted)
             keys = [key for key in KEYS if inside(group, key)]
-            assert self.store.get_many(keys) == [visible.get(key) for key in keys]  # and from now on they are at hand
+            assert self.store.get_many(keys) == [visible.get(key) for key in keys]  # this also caches them
             assert [self.store.get(key) for key in keys] == [visible.get(key) for key in keys]
 
 

@@ -54,12 +54,12 @@ async def test_put_get_delete(backend: Backend) -> None:
     assert store.get(key(1)) is None
     await flush(store)
     assert store.get(key(1)) is None
-    store.delete(key(2))  # of what never was
+    store.delete(key(2))  # a key that never existed
     assert store.get(key(2)) is None
 
 
 async def test_the_layers_cover_each_other(backend: Backend) -> None:
-    """Every combination of what disk, frozen and active table say about a key."""
+    """Every combination of a key's state on disk, in the frozen table and in the active table."""
     store = backend.state()
     said: tuple[str | None, ...] = (None, "put", "delete")
     combinations = [(a, b, c) for a in said for b in said for c in said]
@@ -155,7 +155,7 @@ async def test_scan_passes_many_tombstones(backend: Backend) -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_a_page_looks_at_so_many_deleted_keys_and_no_more(backend: Backend, reverse: bool) -> None:
-    """It may be empty then, and tells where to go on; nothing is missed on the way, nothing is returned twice."""
+    """The page may be empty but has a cursor. No key is skipped or returned twice."""
     store = backend.state()
     count = 4 * LOOKED_KEYS_MAX
     for number in range(count):
@@ -189,7 +189,7 @@ async def test_a_chunk_has_no_more_than_so_many_records(backend: Backend) -> Non
 
 
 async def test_data_keys_do_not_mix_with_other_records(backend: Backend) -> None:
-    """The widest data keys lie next to images and sessions; a scan must not see those."""
+    """The smallest and largest data keys are adjacent to images and sessions, which a scan must not return."""
     store = backend.state()
     await durable(lambda done: store.create_shard(2, image(1), done))
     store.put(b"\xff" * 484, record(1))
@@ -223,10 +223,10 @@ async def test_accounting(backend: Backend) -> None:
 
 
 async def test_when_a_later_flush_writes_less(backend: Backend) -> None:
-    """When there are so many changed keys that some lie on the same page."""
+    """Deferring a flush pays once so many keys have changed that some share a page."""
     store = backend.state()
     for number in range(2_000):
-        store.put(key(number), record(1, 1_500))  # two on a page
+        store.put(key(number), record(1, 1_500))  # two per page
     assert store.shares_pages
     await flush(store)
     assert not store.shares_pages
@@ -378,7 +378,7 @@ async def test_a_snapshot_is_of_one_moment(backend: Backend) -> None:
     reader.close()
     with pytest.raises(SnapshotLost):
         reader.chunk(0)
-    # The chunks, installed in a range of its own, give what was there at index 7.
+    # Installing the chunks in the emptied range restores the state at index 7.
     await durable(lambda done: store.destroy_shard(2, START, END, done))
     await install(store, reader.header, [chunk for chunk in chunks if chunk is not None])
     assert len(store.scan(START, END, limit=9_999, bytes_max=1 << 30)[0]) == 3_000
@@ -387,7 +387,7 @@ async def test_a_snapshot_is_of_one_moment(backend: Backend) -> None:
 
 
 async def test_a_later_chunk_first(backend: Backend) -> None:
-    """A sender that resumes on a new reader may ask for any number first."""
+    """A sender that resumes on a new reader may request any chunk first."""
     store = await filled(backend)
     head, chunks = await snapshot_of(store, 2)
     reader = store.open_snapshot(2, START, END)
@@ -442,12 +442,12 @@ async def test_header_and_data_fit_while_a_flush_ends(backend: Backend) -> None:
 
 
 async def test_no_snapshot_between_a_flush_and_its_telling(tmp_path: Path) -> None:
-    """Behind an install that found nothing to clear, too: LMDB gives the number of an empty transaction again."""
+    """This also holds after an install that had nothing to clear: LMDB reuses the id of an empty transaction."""
     backend = LmdbBackend(asyncio.get_running_loop(), tmp_path)
     store = backend.state()
     await durable(lambda done: store.create_shard(2, image(1), done))
     await durable(lambda done: store.install_begin(SnapshotHeader(3, image(1), b"x", b"y"), done))
-    store._pacer.release()  # the thread needs nothing of the loop, which stands still here
+    store._pacer.release()  # the thread must not wait for the loop, which is blocked here
 
     def committed() -> int:
         with store._env.begin() as txn:
@@ -495,7 +495,7 @@ async def test_install_replaces_the_range(backend: Backend) -> None:
 
 
 async def test_what_was_read_before_a_range_is_replaced_is_not_at_hand_behind_it(backend: Backend) -> None:
-    """By an install, and by a destruction: what many keys were, and that they were not there, is looked up again."""
+    """An install or a destruction invalidates cached records and cached misses, also when there are many."""
     store = await filled(backend, 100)
     head, chunks = await snapshot_of(store, 2)
     keys = [*map(key, range(100)), key(500), b"z"]
@@ -541,7 +541,7 @@ async def test_bad_chunks_are_refused(backend: Backend) -> None:
             store.install_chunk(2, bad, _no)
     store.install_chunk(2, chunks[0], _no)
     with pytest.raises(AssertionError):
-        store.install_finish(head, _no)  # the last chunk has not come
+        store.install_finish(head, _no)  # the last chunk is missing
     await durable(lambda done: store.destroy_shard(2, START, END, done))
     assert [k for k, _ in scan_all(store)] == [b"j", b"l"]
 
@@ -610,7 +610,7 @@ async def test_a_crash_in_an_install_leaves_the_mark(backend: Backend, chunks_se
 
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_crash_at_any_moment_of_a_destruction(backend: Backend, seed: int) -> None:
-    """Either the shard is whole, or it is marked, or it is gone."""
+    """After the crash the shard is intact, marked incomplete, or gone."""
     rng = random.Random(seed)
     store = await filled(backend)
     store.destroy_shard(2, START, END, _no)
@@ -684,4 +684,4 @@ async def test_sizes(backend: Backend) -> None:
 
 
 def _no() -> None:
-    """Nobody waits for it."""
+    """A callback that does nothing."""
