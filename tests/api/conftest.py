@@ -44,13 +44,13 @@ class Served:
         return f"http://127.0.0.1:{self.port}"
 
     async def call(self, method: str, path: str, **options: Any) -> tuple[aiohttp.ClientResponse, bytes]:
-        """A request whose path goes out as written."""
+        """Send a request without normalizing or re-encoding its path."""
         url = URL(self.url + path, encoded=True)
         async with self.http.request(method, url, **options) as response:
             return response, await response.read()
 
     async def problem(self, method: str, path: str, **options: Any) -> dict[str, Any]:
-        """The problem document of a request that is refused."""
+        """Send a request that must be refused, and return its problem document."""
         response, body = await self.call(method, path, **options)
         assert response.content_type == "application/problem+json", (response.status, body)
         document: dict[str, Any] = json.loads(body)
@@ -58,7 +58,7 @@ class Served:
         return document
 
     async def raw(self, data: bytes, *, wait: float = 5.0) -> bytes:
-        """Send bytes on a connection of their own; everything that comes back until it is closed."""
+        """Send bytes on a new connection, and return everything received until it closes."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
             writer.write(data)
@@ -68,7 +68,7 @@ class Served:
 
 
 async def read_to_end(reader: asyncio.StreamReader, wait: float = 5.0) -> bytes:
-    """Everything until the other side closes or resets the connection; fails when it does neither in time."""
+    """Read until the peer closes or resets the connection. Raises TimeoutError after `wait` seconds."""
     data = b""
     async with asyncio.timeout(wait):
         try:
@@ -114,13 +114,13 @@ Serve = Callable[..., Any]
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]] | None:
-    """The loop that nodes run on, for the tests here: its transports and sockets are not asyncio's own."""
+    """Run this folder's tests on uvloop, as nodes do: its transports and sockets differ from asyncio's."""
     return {"uvloop": uvloop.new_event_loop} if item.path.parent == Path(__file__).parent else None
 
 
 @pytest_asyncio.fixture
 async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Serve]:
-    """Starts a server with options of one's own. It sheds no frame for waiting, which depends on the machine."""
+    """Starts a server with custom options. Shedding of late frames is off, because it depends on machine speed."""
     monkeypatch.setattr("kvstore.api.stream.session.is_late", lambda frame, waited_ms: False)
     started: list[Served] = []
 

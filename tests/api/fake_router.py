@@ -97,7 +97,7 @@ class FakeRouter:
         self.keyspaces = SimpleNamespace(numbers=lambda: self.routes()[1])
         self.state = Shards(cuts)
         self.known = self.state.routes()  # the router's view, which may be stale
-        self.on_call: Callable[[], None] = lambda: None  # when an operation arrives
+        self.on_call: Callable[[], None] = lambda: None  # called when an operation arrives
         self.refuse: Callable[[Mutate | Read], Refused | None] = lambda frame: None
         self.fail: BaseException | None = None  # raised by `send`
         self.leads = True  # whether `Service.submit` finds a local leader
@@ -112,9 +112,9 @@ class FakeRouter:
         self.age_ms = 7
         self.routes_version = 3
         self.watches: list[Callable[[], None]] = []
-        self.waited: list[tuple[int, float]] = []  # (version, seconds) of each
+        self.waited: list[tuple[int, float]] = []  # (version, seconds) of each long poll
         self.watches_refused = False
-        self.watched = asyncio.Event()  # set with the first that waits
+        self.watched = asyncio.Event()  # set when a long poll starts waiting
         self.wait_seconds_max = 0.05
 
     # -- at the local leader
@@ -139,7 +139,7 @@ class FakeRouter:
     read = mutate
 
     def release(self) -> None:
-        """Answer what was held, and hold no longer."""
+        """Deliver the held responses and stop holding new ones."""
         self.hold = False
         held, self.held = self.held, []
         for answer in held:

@@ -13,7 +13,7 @@ DATE = re.compile(rb"\r\nDate: [^\r]+")
 
 
 class Line:
-    """A connection that is kept open."""
+    """A keep-alive HTTP connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -25,7 +25,7 @@ class Line:
         self.writer.write(head.encode() + b"\r\n\r\n" + (body or b""))
 
     async def answer(self) -> bytes:
-        """The next one, without its date."""
+        """Read the next response, and strip its Date header."""
         async with asyncio.timeout(5):
             head = await self.reader.readuntil(b"\r\n\r\n")
             found = re.search(rb"Content-Length: (\d+)", head)

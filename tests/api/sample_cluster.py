@@ -1,6 +1,6 @@
-"""A cluster made up for the page at /: nodes in zones, shards with loads, operators, events. No Raft is behind it.
+"""A fake cluster for the dashboard, without Raft: nodes in zones, shards with load, operators and events.
 
-Everything follows from the seed and from what a test changes: `kill`, `split`, `draining`.
+Its state depends only on the seed and on a test's use of `kill`, `split` and `draining`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ GIB = 1 << 30
 
 
 class SampleCluster:
-    """What is true; the router and the admin below tell it."""
+    """The cluster state that the router and admin fakes below report."""
 
     def __init__(self, *, nodes: int = 5, shards: int = 64, seed: int = 1) -> None:
         self.rng = random.Random(seed)
@@ -43,7 +43,7 @@ class SampleCluster:
         self.draining: set[str] = set()
         self.states: dict[str, str] = {}
         self.clocks: dict[str, int] = {}  # ms ahead
-        self.disks: dict[str, dict[str, Any]] = {}  # as DiskReport.summary has them
+        self.disks: dict[str, dict[str, Any]] = {}  # in the format of DiskReport.summary
         self.version = 1
         self.looks = 0
         self.totals = dict.fromkeys(self.names, (0, 0))
@@ -90,7 +90,7 @@ class SampleCluster:
         self.events.append(event)
 
     def kill(self, name: str, *, heal: bool = True) -> None:
-        """Its process is gone; `heal`: the others have elected leaders already."""
+        """Mark the node as down. If `heal` is set, its shards get new leaders immediately."""
         self.down.add(name)
         led = tuple(route.id for route in self.routes if route.leader == name)
         self.routes = [self._without(route, name, heal=heal) for route in self.routes]
@@ -221,7 +221,7 @@ def wall_ms() -> int:
 def operator(
     number: int, kind: str, shard: int, reason: str, state: str, *steps: tuple[str, str, bool]
 ) -> dict[str, Any]:
-    """As GET /v1/operators has it."""
+    """Return an operator in the format of GET /v1/operators."""
     return {
         "id": number,
         "kind": kind,
@@ -237,7 +237,7 @@ def operator(
 
 
 def busy(cluster: SampleCluster) -> SampleCluster:
-    """With a past and with work in progress."""
+    """Add past events and work in progress to the cluster."""
     minute = 60_000
     cluster.tell(Kind.MEMBER, Level.GOOD, "n5 has joined", ago_ms=14 * minute)
     for number in range(6):

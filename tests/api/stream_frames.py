@@ -69,7 +69,7 @@ class Wire:
 
 
 def many(frame: int) -> Mutate:
-    """As many operations as a frame may have, in so many bytes that it is not handed on at once."""
+    """Return a frame with the maximum number of operations, too large to be dispatched immediately."""
     operations = [ops.Delete(seq, b"k" * 100) for seq in range(FRAME_OPERATIONS_MAX)]
     return Mutate(frame, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(ops.encode(operations)))
 

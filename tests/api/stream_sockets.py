@@ -39,7 +39,7 @@ async def receive(socket: Socket) -> list[Reply]:
 
 
 async def ask(socket: Socket, *frames: Request) -> list[Reply]:
-    """Send in one message; all answers in the order they came."""
+    """Send the frames in one message, and return all replies in arrival order."""
     await socket.send_bytes(encode(list(frames)))
     replies: list[Reply] = []
     while len(replies) < len(frames):
@@ -48,7 +48,7 @@ async def ask(socket: Socket, *frames: Request) -> list[Reply]:
 
 
 async def closed(socket: Socket) -> tuple[int, str]:
-    """The close code and reason that the server sends next."""
+    """Expect a close message next, and return its code and reason."""
     message = await asyncio.wait_for(socket.receive(), WAIT_SECONDS)
     assert message.type is WSMsgType.CLOSE, message
     return message.data, message.extra or ""

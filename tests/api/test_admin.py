@@ -1,4 +1,4 @@
-"""What a node tells about itself and what an operator may change; errors that end a process; request counters."""
+"""Status and admin endpoints, fatal errors, and request counters."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_routes_have_the_documented_form(start: Serve) -> None:
 
 
 async def test_routes_may_be_waited_for(api: Served) -> None:
-    """Answered at once with another version, with the next change, or with the same version after the time."""
+    """The long poll returns at once if the version differs, otherwise on the next change or at the timeout."""
     same = await get(api, "/v1/routes")
     for query in ("version=2&wait_ms=30000", "version=0&wait_ms=30000", "version=3", "version=3&wait_ms=1"):
         assert await get(api, f"/v1/routes?{query}") == same
@@ -216,7 +216,7 @@ async def test_a_broken_invariant_reaches_the_process(
     api.router.fail = error
     response, _ = await api.call("PUT", "/v1/kv/default/k", data=b"v")
     assert api.fatal == [error]
-    assert response.status == 500  # a test's hook does not end the process
+    assert response.status == 500  # the test's fatal-error hook does not exit
     assert "broken invariant in PUT" in caplog.text
 
 

@@ -1,4 +1,4 @@
-"""The stream of a shard's backup and the way back, over real HTTP with the fake behind it."""
+"""Shard backup and restore streams, over real HTTP with a fake backend."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PREFIX = b"\0\0\0\1"
 
 
 def check(body: bytes) -> tuple[PieceCheck, list[bytes]]:
-    """A whole piece, and its keys."""
+    """Verify a complete backup segment, and return its checker and its keys."""
     piece, reader, keys = PieceCheck(), FrameReader(), []
     for frame in reader.feed(body):
         keys += [key for key, _ in piece.accept(frame)]

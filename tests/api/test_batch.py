@@ -1,4 +1,4 @@
-"""Atomic batches over REST, in JSON and MessagePack. Fuzz: any body is a batch within the limits, or refused."""
+"""Atomic batches over REST, in JSON and MessagePack. A fuzzed body is a batch within the limits or is refused."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_messagepack_carries_binary(api: Served) -> None:
         headers={"Content-Type": "application/msgpack", "Accept": "application/msgpack", "Idempotency-Key": "7"},
     )
     assert response.status == 200
-    assert msgspec.msgpack.decode(body)["results"][2] is None  # a batch reads what was there before it
+    assert msgspec.msgpack.decode(body)["results"][2] is None  # reads see the state from before the batch
     assert api.router.calls[-1]["operations"][0].seq == 1
 
 
@@ -138,7 +138,7 @@ async def test_other_kinds_of_body(api: Served) -> None:
     put = one(op="put", key="a", value="1")
     document = await api.problem("POST", PATH, data=put, headers={"Content-Type": "text/xml"})
     assert document["code"] == "INVALID"
-    response, _ = await api.call("POST", PATH, data=put)  # nothing was said: JSON
+    response, _ = await api.call("POST", PATH, data=put)  # JSON is the default
     assert response.status == 200
 
 

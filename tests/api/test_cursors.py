@@ -1,4 +1,4 @@
-"""Pages over shards. Goal: joined pages cover a range once, whatever the shards do. Oracle: a sorted list of keys."""
+"""Pages cover a range exactly once, despite splits and merges. A sorted list of keys is the oracle."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_prefix_is_the_range_to_its_end(prefix: bytes, key: bytes) -> None:
 
 
 def pages(state: Shards, span: Span, *, limit: int, reverse: bool, cuts: Sequence[Sequence[bytes]]) -> list[bytes]:
-    """All keys by pages; between the plan and the answer of each page the shards are cut again."""
+    """Page through all keys, repartitioning the shards between planning and answering each page."""
     keys: list[bytes] = []
     rest: Span | None = span
     turn = 0

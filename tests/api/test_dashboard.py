@@ -1,6 +1,6 @@
-"""The page at /: what its answer says to a browser, and that it is of one piece.
+"""The dashboard at /: its response headers, and that the page is self-contained.
 
-Method: the answer of a real server. What a browser makes of it: test_dashboard_browser.
+The tests inspect a real server's response. See test_dashboard_browser for tests in a browser.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The page at / in a browser: it loads clean, tells the truth soon, and can be used by anybody.
+"""The dashboard in a browser: it loads without errors, shows changes promptly, and is accessible.
 
-Method: headless Chromium looks at a real server over a cluster that is made up (sample_cluster), and once over a real
-one. Each test fails if anything was written to the console or stopped by the Content-Security-Policy.
-Skipped where there is no Chromium or no Playwright: see `found`.
+Headless Chromium loads it from a real server, backed by a fake cluster (sample_cluster) or by a real one. A test fails
+on any console output or Content-Security-Policy violation.
+
+Skipped if Chromium or Playwright is missing: see `found`.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 DESK, PHONE = {"width": 1_360, "height": 900}, {"width": 360, "height": 740}
-PATIENCE_MS = 10_000  # for what has no bound of its own, on a machine that others use
+PATIENCE_MS = 10_000  # default timeout, generous enough for a shared machine
 POLL_PATIENCE_MS = 30_000  # after a slow response, the Workflows view pauses for up to 10 s
-SHOWN_SECONDS = 2.0  # from the death of a node to the page that shows it; docs/dashboard.md promises so
+SHOWN_SECONDS = 2.0  # from a node's crash until the page shows it, as docs/dashboard.md promises
 
 
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
@@ -63,7 +64,7 @@ async def browser() -> AsyncIterator[Any]:
 
 
 class Site:
-    """One node's page over a made up cluster; `start` again after `stop` serves at the same address."""
+    """Serves one node's dashboard for a fake cluster. After `stop`, `start` reuses the same address."""
 
     def __init__(self, cluster: SampleCluster, *, writes: bool = False, guard: Guard | None = None) -> None:
         self.cluster = cluster
@@ -104,7 +105,7 @@ class Site:
 
 
 class Looker:
-    """Opens pages and keeps what went wrong on them."""
+    """Opens pages and collects their errors."""
 
     def __init__(self, browser: Any) -> None:
         self._browser = browser
@@ -149,7 +150,7 @@ async def serve() -> AsyncIterator[Sites]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def look(browser: Any, serve: Sites) -> AsyncIterator[Looker]:
-    """Pages are closed before what they look at."""
+    """Depends on `serve`, so that pages are closed before their servers stop."""
     looker = Looker(browser)
     yield looker
     await looker.close()
@@ -157,7 +158,7 @@ async def look(browser: Any, serve: Sites) -> AsyncIterator[Looker]:
 
 
 async def says(page: Any, selector: str, text: str) -> None:
-    """Waits for it."""
+    """Wait until an element that matches `selector` contains `text`."""
     await page.locator(selector, has_text=text).first.wait_for()
 
 
@@ -257,7 +258,7 @@ async def test_a_dead_leader_is_shown(look: Looker, serve: Sites) -> None:
 
 
 async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
-    """From another node's page; its shards have other leaders by then."""
+    """The page is served by a surviving node, and the killed node's shards get new leaders."""
     async with LocalCluster(nodes=3) as cluster, cluster.client() as kv:
         await kv.put(b"k", b"v")
         leader = await cluster.leader()
@@ -331,7 +332,7 @@ async def test_the_one_clock_that_is_off_is_named_even_if_it_is_that_of_the_node
 
 
 async def test_a_thousand_shards(look: Looker, serve: Sites) -> None:
-    """The ribbon folds, the list is paged, and a redraw is quick."""
+    """The ribbon wraps, the list is paginated, and redrawing is fast."""
     site: Site = await serve(nodes=7, shards=1_000)
     page = await look.open(site.url)
     await says(page, "#ribbons", "1,000 shards")
@@ -435,7 +436,7 @@ CONTRAST = (Path(__file__).parent / "contrast.js").read_text()
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 async def test_light_and_dark_are_readable(look: Looker, serve: Sites, theme: str) -> None:
-    """Every text has a contrast of 4.5 at least (WCAG AA)."""
+    """All text has a contrast ratio of at least 4.5 (WCAG AA)."""
     site: Site = await serve(nodes=5, shards=40)
     site.put(b"k", b"v")
     page = await look.open(site.url, theme=theme)
@@ -467,7 +468,7 @@ async def test_a_lost_connection_is_said_and_mended(look: Looker, serve: Sites) 
     await site.start()
     await page.locator("#lost").wait_for(state="hidden")
     await says(page, "#verdict", "Healthy")
-    # The browser itself notes each attempt that failed; nothing else may have been said.
+    # The browser logs each failed connection attempt. No other console output is allowed.
     assert all("ERR_CONNECTION_REFUSED" in one or "ERR_" in one for one in look.complaints), look.complaints
     look.complaints.clear()
 
@@ -546,7 +547,7 @@ async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, se
     await page.click("#value button:has-text('Really delete?')")
     await says(page, "#value button", "The key has changed")
     assert site.router.state.data[b"a"].value == b"by another"
-    # What the browser says of a refused request (412) is its own remark.
+    # The browser itself logs the refused request (412).
     assert all("412" in one for one in look.complaints), look.complaints
     look.complaints.clear()
     await page.click("#new")

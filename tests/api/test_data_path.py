@@ -1,6 +1,7 @@
-"""The way of plain requests past aiohttp's handler. Goal: nobody can tell which way a request went, but for the time it
-took. Method: raw bytes on a connection to the whole application; the same requests where the fake router finds a leader
-on the node and where it does not, so that the second goes by KeyEndpoint; the answers are compared byte for byte.
+"""The fast path for plain requests, which bypasses aiohttp's handler, differs from the normal path only in latency.
+
+The tests send raw bytes to the full application. Each request is sent with and without a local leader in the fake
+router; without one it goes through KeyEndpoint. The responses are compared byte for byte.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ QUIET_SECONDS = 0.05
 
 
 def went_here(api: Served) -> list[bool]:
-    """Of each call that reached the router."""
+    """Return, for each call that reached the router, whether it took the fast path."""
     return ["here" in call for call in api.router.calls]
 
 
@@ -64,7 +65,7 @@ async def test_both_ways_answer_alike(start: Serve) -> None:
 
 @pytest.mark.parametrize("code", list(Code))
 async def test_both_ways_refuse_alike(start: Serve, code: Code) -> None:
-    """What is settled; the rest goes on elsewhere, which has a test of its own."""
+    """Compares final refusals only. Retryable ones are rerouted, which another test covers."""
     definite = CODES[code].definite
     final = code in (Code.OVERLOADED, Code.DISK_FULL) or CODES[code].retry == "never" or not definite
     here: Served = await start()
@@ -145,7 +146,7 @@ async def test_a_body_is_not_lost_where_no_leader_is_here(api: Served) -> None:
 
 
 def again(times: int, code: Code) -> Callable[[Mutate | Read], Refused | None]:
-    """The first so many are refused."""
+    """Refuse the first `times` frames."""
     refuse, left = refusal(code), [times]
 
     def one(frame: Mutate | Read) -> Refused | None:
@@ -199,7 +200,7 @@ async def test_answers_leave_in_the_order_of_their_requests(api: Served) -> None
         connection.send("GET", "/v1/limits")
         connection.send("GET", "/v1/kv/default/absent")
         await asyncio.sleep(QUIET_SECONDS)
-        connection.writer.write(b"no HTTP\r\n\r\n")  # in the packet of a request, it would refuse that one, too
+        connection.writer.write(b"no HTTP\r\n\r\n")  # sent separately, or the preceding request would be refused too
         await asyncio.sleep(QUIET_SECONDS)
         api.router.release()
         assert (await connection.answer()).endswith(b"v")

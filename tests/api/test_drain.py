@@ -20,12 +20,12 @@ QUIET_SECONDS = 0.05
 
 
 class HeldReads:
-    """Reads wait until they are let go."""
+    """Blocks reads until `let_go` is set."""
 
     def __init__(self, router: FakeRouter) -> None:
         self.begun = asyncio.Event()
         self.let_go = asyncio.Event()
-        router.leads = False  # so that `query` is asked
+        router.leads = False  # route reads through `query`
         self._query = router.service.query
         router.service.query = self._late
 

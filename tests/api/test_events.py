@@ -1,6 +1,6 @@
-"""The feed of the page at /: nothing without somebody who looks, one snapshot for all who do, bounds, the end.
+"""The dashboard's event feed: no work without subscribers, one snapshot shared by all, limits, and shutdown.
 
-Method: a real server over a fake backend; the stream is read message by message.
+The tests read the stream message by message from a real server with a fake backend.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ def pulse(seconds: int, *, boot: str = "b", operations: int = 0) -> dict[str, An
 
 
 class Stream:
-    """The messages of one page."""
+    """The event stream of one dashboard page."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
 
     async def next(self, wanted: str) -> dict[str, Any]:
-        """The next event of that name. Raises EOFError at the end."""
+        """Return the next event with this name. Raises EOFError when the stream ends."""
         async with asyncio.timeout(5):
             while True:
                 name = ""
@@ -71,7 +71,7 @@ async def looking(api: Served) -> AsyncIterator[Stream]:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beats follow each other quickly, so that no test waits for a second."""
+    """Shorten the update intervals, so that no test waits a full second."""
     monkeypatch.setattr(events, "BEAT_SECONDS", 0.02)
     monkeypatch.setattr(events, "MAP_SECONDS", 0.005)
 
@@ -290,7 +290,7 @@ async def test_running_operators_end_with_their_driver(api: Served) -> None:
 
 
 def test_maps_rebuild_what_has_changed() -> None:
-    """The second map says what the first would have said of the same routes."""
+    """An incrementally rebuilt map equals one built from scratch for the same routes."""
     old = [Route(shard, 1, b"%d" % shard, b"", 1, 1, 5, "n1", None, (("n1", "", 1), ("n2", "", 2))) for shard in (2, 3)]
     new = [old[0], Route(4, 1, b"\xff", b"", 1, 1, 6, None, None, (("n3", "", 1),))]
     maker = MapMaker()

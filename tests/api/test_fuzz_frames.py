@@ -1,7 +1,7 @@
-"""The decoders of the stream against hostile bytes.
+"""Fuzzes the stream decoders.
 
-Goal: arbitrary bytes, valid frames with bytes changed, truncated, nested or with lying lengths never raise anything
-but Invalid or TooLarge, in bounded memory; what is valid comes back as it was; what is decoded is within the limits.
+Arbitrary bytes, and frames that are corrupted, truncated, deeply nested or have false lengths, raise only Invalid or
+TooLarge and use bounded memory. Valid frames survive a round trip, and decoded frames are within the limits.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ requests = st.lists(
 
 
 def damage(data: bytes, edits: list[tuple[int, int, bytes]]) -> bytes:
-    """Replace some bytes at some places."""
+    """Apply each (position, length, replacement) edit to `data`."""
     for position, length, junk in edits:
         at = position % (len(data) + 1)
         data = data[:at] + junk + data[at + length :]

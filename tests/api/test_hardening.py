@@ -1,6 +1,6 @@
-"""Bad input over raw sockets. Goal: a typed error or a closed connection, bounded memory, and nobody else notices.
+"""Bad input on raw sockets causes a typed error or a closed connection, with bounded memory use.
 
-Each test ends (or runs all the while) with another client that is served as if nothing were.
+During or after each test, another client must be served normally.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ async def test_a_body_longer_than_declared_is_not_part_of_the_value(api: Served)
     answer = await read_to_end(reader)
     writer.close()
     assert answer.startswith(b"HTTP/1.1 200")
-    assert b" 400 Bad Request" in answer  # the rest is no request
+    assert b" 400 Bad Request" in answer  # the excess bytes are not a valid request
     assert api.router.state.data[b"k"].value == b"hello"
     await others_are_served(api)
 
@@ -158,9 +158,9 @@ async def test_a_thousand_half_open_connections_are_closed_in_time(start: Serve)
     with contextlib.ExitStack() as sockets:
         for i in range(1_000):
             one = sockets.enter_context(socket.socket())
-            one.connect(("127.0.0.1", api.port))  # the kernel accepts, at once
+            one.connect(("127.0.0.1", api.port))  # the kernel accepts immediately
             one.setblocking(False)
-            with contextlib.suppress(OSError):  # on a slow machine it may be cut off already
+            with contextlib.suppress(OSError):  # on a slow machine the server may have closed it already
                 one.send((b"", b"G", b"GET / HTTP/1.1\r\nHost: x\r\nX-Slow: ")[i % 3])
             if i % 50 == 0:
                 await others_are_served(api)
@@ -247,16 +247,16 @@ async def test_a_reader_that_stops_is_cut_off(start: Serve) -> None:
 
 
 async def test_a_slow_reader_may_go_on(start: Serve) -> None:
-    """It takes 0.8 MB/s; its kernel opens the window every 0.1 s or so."""
+    """The client reads 0.8 MB/s, so its kernel reopens the TCP window about every 0.1 s."""
     api: Served = await start(stall_seconds=0.3)
     api.router.state.data[b"big"] = Found(bytes(1 << 20), 1, 1, 1)
     own = socket.socket()
-    own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)  # else the kernel alone takes everything
+    own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)  # otherwise the kernel would buffer everything
     own.setblocking(False)
     await asyncio.get_running_loop().sock_connect(own, ("127.0.0.1", api.port))
     reader, writer = await asyncio.open_connection(sock=own, limit=16_384)
     writer.write(b"GET /v1/kv/default/big HTTP/1.1\r\nHost: x\r\n\r\n" * 10)
-    for _ in range(50):  # three times as long as it may stand still
+    for _ in range(50):  # three times the stall timeout
         assert await reader.read(16_384)
         await asyncio.sleep(0.02)
     size = 50 * 16_384
@@ -291,14 +291,14 @@ async def test_pipelined_requests_are_answered_in_order(api: Served) -> None:
 
 
 async def test_hostile_load_leaves_memory_bounded(api: Served) -> None:
-    """200 connections push values over the limit; what the server keeps is far less than what they send."""
+    """200 connections send oversized values. The server retains far less memory than they send."""
     await others_are_served(api)
     before = resident_mib()
     request = HEAD + b"Content-Length: 1048577\r\n\r\n" + bytes((1 << 20) + 1)
 
     async def push() -> None:
         answer = await api.raw(request)
-        assert answer[9:12] in (b"413", b"")  # b"": refused and reset before all was sent
+        assert answer[9:12] in (b"413", b"")  # b"": reset before the whole request was sent
 
     for _ in range(10):
         await asyncio.gather(*[push() for _ in range(20)])
@@ -308,7 +308,7 @@ async def test_hostile_load_leaves_memory_bounded(api: Served) -> None:
 
 
 async def test_a_connection_that_has_ended_needs_no_collector_of_cycles(api: Served) -> None:
-    """Where thousands come and go, a full collection that had to free them would hold the loop up."""
+    """With thousands of short connections, a full garbage collection to free them would stall the event loop."""
     kinds = (BoundedHandler, Connection, StreamSession, web.Request)
 
     def left() -> list[object]:

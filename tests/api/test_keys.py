@@ -1,4 +1,4 @@
-"""One key over REST. Method: a real server and client, a dict behind; each test is one promise of docs/http.md."""
+"""Single-key REST requests. Each test checks one guarantee of docs/http.md on a real server with a fake backend."""
 
 from __future__ import annotations
 

@@ -194,7 +194,7 @@ async def test_many_large_messages_all_arrive_but_only_few_at_once():
 
     uploads = [asyncio.create_task(one.upload(sample)) for one in sockets]
     await asyncio.sleep(0.03)
-    for _ in range(2):  # one that waits, and the one that has the turn
+    for _ in range(2):  # one waiting, and one admitted
         lost = next(one for one in sockets if bool(one.gate.waiting) == (len(sockets) == 30) and one.gate._received)
         uploads.pop(sockets.index(lost)).cancel()
         sockets.remove(lost)

@@ -1,4 +1,4 @@
-"""base/metrics.py: what a scrape shows. Method: the text format is parsed back by prometheus_client itself."""
+"""The scrape output of base/metrics.py, parsed back with prometheus_client."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_everything_declared_is_scraped_with_help_and_prometheus_names() -> None
 
 
 def test_every_number_of_metrics_is_scraped() -> None:
-    """A counter that is bumped and never shown is a bug."""
+    """A counter that is incremented but never exported is a bug."""
     metrics = Metrics(node="n1", process=False)
     numbers = {name for name, one in vars(metrics).items() if type(one) is int}
     histograms = {name for name, one in vars(metrics).items() if isinstance(one, Histogram)}

@@ -1,7 +1,7 @@
-"""The OpenAPI document against the routes, and schemathesis against the server.
+"""The OpenAPI document lists every route and describes every response correctly.
 
-Goal: the document is complete and true: every route is in it, every answer is as it says. Method: schemathesis makes
-requests from the document, right and wrong ones, with a fixed seed; the server is real and has the fake behind it.
+Schemathesis generates valid and invalid requests from the document, with a fixed seed, and sends them to a real server
+with a fake backend.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.api.fake_router import FakeRouter
 
 DOCUMENT = openapi_document(Limits())
 
-# Undocumented on purpose: HEAD of the lists, which HTTP gives to every GET (RFC 9110, 9.3.2).
+# Deliberately undocumented: HEAD on list endpoints, which HTTP implies for every GET (RFC 9110, 9.3.2).
 IMPLIED = {"HEAD"}
 
 
@@ -81,7 +81,7 @@ async def test_the_document_is_served(api: Served) -> None:
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    """A server in a thread of its own, since schemathesis is synchronous."""
+    """Run a server in its own thread, because Schemathesis is synchronous."""
     loop = asyncio.new_event_loop()
     served: list[Served] = []
     started = threading.Event()
@@ -109,8 +109,8 @@ def url() -> Iterator[str]:
     assert not served[0].fatal
 
 
-# Statuses that are right besides schemathesis' defaults: a limit in bytes where JSON Schema counts characters gives
-# as 413; a condition that does not hold is 412. 400 for a valid request is looked at closer, by `CROSS_RULES`.
+# Statuses accepted in addition to Schemathesis' defaults: 413, because limits count bytes while JSON Schema counts
+# characters, and 412 for a failed condition. A 400 for a valid request is checked against `CROSS_RULES`.
 CONFIG = SchemathesisConfig.from_dict(
     {
         "checks": {
@@ -137,8 +137,8 @@ CONFIG = SchemathesisConfig.from_dict(
     }
 )
 
-# What OpenAPI can't say of a request, because it is about several parameters or about bytes. Nothing else may make
-# the server refuse what the document allows.
+# Rules that OpenAPI cannot express, because they involve several parameters or byte lengths. The server must not refuse
+# a request that the document allows for any other reason.
 CROSS_RULES = re.compile(
     "max_staleness_ms needs consistency=stale|wait_ms requires the version|there is no keyspace "
     "|specify only one condition|give a prefix, or start and end|specify either a range"
@@ -165,7 +165,7 @@ def pack(context: SerializationContext, value: Any) -> bytes:
         return msgspec.msgpack.encode(ascii(value))
 
 
-# The stream answers 101 to what its parameters would describe, and then is no HTTP: test_stream_socket has it.
+# Streaming endpoints are excluded. /v1/stream answers 101 and then leaves HTTP; test_stream_socket covers it.
 schema = schemathesis.openapi.from_dict(DOCUMENT, config=CONFIG).exclude(
     path=["/v1/stream", "/v1/events", "/v1/watch/{keyspace}"]
 )
@@ -173,7 +173,7 @@ schema = schemathesis.openapi.from_dict(DOCUMENT, config=CONFIG).exclude(
 
 @schema.hook
 def map_body(context: schemathesis.HookContext, body: Any) -> Any:
-    """Whole numbers as programs write them: 1.0 is an integer to JSON Schema, and the store wants 1."""
+    """Convert whole floats to ints: JSON Schema accepts 1.0 as an integer, but the store requires 1."""
     if isinstance(body, dict):
         return {name: map_body(context, value) for name, value in body.items()}
     if isinstance(body, list):
@@ -192,7 +192,7 @@ def answers_are_as_described(case: Case[Any], url: str) -> None:
     response = case.call_and_validate(base_url=url)
     assert case.meta is not None
     if case.method == "HEAD" or case.media_type == "application/msgpack":
-        return  # has no body to look at; JSON Schema knows no binary strings, so the document says nothing of them
+        return  # HEAD has no body to check, and JSON Schema cannot describe MessagePack's binary strings
     if response.status_code == 400 and case.meta.generation.mode.is_positive:
         assert CROSS_RULES.match(response.json()["detail"]), response.json()["detail"]
 
@@ -217,7 +217,7 @@ def test_responses_about_a_live_lease_are_as_described(url: str) -> None:
     call("DELETE", "/v1/leases/{keyspace}/{id}", id=lease)
 
 
-# One function an operation: as parameters of one test they would have one id, and be one test to several processes.
+# One function per operation: as parameters of one test they would share an id, and could not run in separate workers.
 for result in schema.get_all_operations():
     operation = result.ok()
     one = schema.include(path=operation.path, method=operation.method.upper())

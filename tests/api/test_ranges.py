@@ -1,4 +1,4 @@
-"""Pages over REST: scans and delete-ranges by prefix, bounds, cursor. (test_cursors has the hard cases.)"""
+"""Paginated scans and range deletes over REST, by prefix, bounds and cursor. See test_cursors for the hard cases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def fill(api: Served, *keys: str) -> None:
 
 
 def split_once(api: Served, key: bytes) -> None:
-    """When the next operation arrives, there are two shards, and the router follows silently."""
+    """Split the shard at `key` when the next operation arrives. The router follows the split transparently."""
 
     def split() -> None:
         api.router.on_call = lambda: None
@@ -108,7 +108,7 @@ async def test_delete_range_over_a_split_says_that_it_is_not_done(api: Served) -
 
 
 async def test_a_delete_range_sent_again_after_a_merge_deletes_the_rest(start: Serve) -> None:
-    """What its first attempt was answered is true of a smaller shard."""
+    """The stored result of the first attempt covers only the smaller shard from before the merge."""
     api: Served = await start(cuts=(b"m",))
     await fill(api, "a", "z")
     request = ("DELETE", "/v1/kv/default?all=true")
@@ -116,7 +116,7 @@ async def test_a_delete_range_sent_again_after_a_merge_deletes_the_rest(start: S
         _, body = await api.call(*request, headers={"Idempotency-Key": "x"})
         assert (json.loads(body)["deleted"], json.loads(body)["cursor"] is not None) == (1, True)
     api.router.state.cut([])
-    await api.call("GET", "/v1/kv/default/z")  # the node hears of the merge
+    await api.call("GET", "/v1/kv/default/z")  # makes the node refresh its routes
     _, body = await api.call(*request, headers={"Idempotency-Key": "x"})
     assert (json.loads(body)["cursor"], api.router.state.data) == (None, {})
 

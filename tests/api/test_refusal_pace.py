@@ -1,6 +1,8 @@
-"""Connections that are refused too often wait for their turn. Method: the pace by itself on numbers; then the whole
-application with five turns a second and a backend that refuses, where who is refused is seen to be read late, on each
-way that a refusal can take, and nobody else is."""
+"""Connections that are refused too often are throttled.
+
+The rate limiter is first tested alone. The full application then runs at five refusals per second with a backend that
+refuses requests. On every refusal path, reads from the refused connection are delayed, and no others.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ TURN_SECONDS = 0.2
 
 @pytest.fixture
 async def slow(start: Serve, monkeypatch: pytest.MonkeyPatch) -> Served:
-    """Refuses, and has few turns for it."""
+    """A server that refuses every operation and has a low refusal rate limit."""
     steps = RefusalPace.__init__
     monkeypatch.setattr(RefusalPace, "__init__", lambda self: steps(self, 1 / TURN_SECONDS))
     monkeypatch.setattr(refusal_pace, "BURST_SECONDS", 0.0)

@@ -1,4 +1,4 @@
-"""The client stream without I/O. Method: bytes in, bytes out, against the fake router; `turn` is a turn of a loop."""
+"""The client stream without I/O: bytes in and out, against the fake router. `turn` runs one loop iteration."""
 
 from __future__ import annotations
 
@@ -277,11 +277,11 @@ def test_array_headers(count: int) -> None:
     assert array_length(array_header(count)) == count
 
 
-# -- waiting for a change of the routes
+# -- long polls for route changes
 
 
 def routes_of(wire: Wire) -> list[tuple[int, int, int, bool]]:
-    """(id, version, number of routes, whole) of each answer."""
+    """Return (id, version, number of routes, whole) of each Routes reply."""
     replies = [reply for reply in wire.replies() if isinstance(reply, Routes)]
     return [(reply.id, reply.version, len(reply.routes), reply.whole) for reply in replies]
 
@@ -357,7 +357,7 @@ def test_too_many_that_wait_are_refused_one_by_one() -> None:
 
 
 def test_answers_with_routes_are_bounded_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One message may ask four thousand times for what is megabytes long."""
+    """One message can hold about 4,000 requests, each for a reply of several megabytes."""
     wire = Wire()
     monkeypatch.setattr(stream_module, "CLIENT_OUT_BYTES_MAX", 1_000)
     wire.send(*[GetRoutes(number) for number in range(1, 1_001)])

@@ -1,4 +1,4 @@
-"""The client stream on a real WebSocket: greeting, order of shutdown, close codes, heartbeats, slow clients."""
+"""The client stream on a real WebSocket: handshake, shutdown order, close codes, heartbeats and slow clients."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ async def test_back_pressure_ends_when_answers_flow(api: Served) -> None:
         for turn in range(4):
             await socket.send_bytes(encode([put(turn * 4_096 + i) for i in range(4_096)]))
         await until(lambda: len(api.router.held) == 4_096)
-        await asyncio.sleep(0.02)  # the others must stay unread meanwhile
+        await asyncio.sleep(0.02)  # the remaining messages must stay unread
         assert len(api.router.held) == 4_096
         api.router.release()
         ids: set[int] = set()

@@ -16,7 +16,7 @@ from tests.client.fake_transport import MemoryConnector
 async def client_of(
     cluster: Cluster, *, endpoints: tuple[str, ...] = ("n1", "n2", "n3"), seed: int = 1, **arguments: Any
 ) -> AsyncIterator[Client]:
-    """`endpoints`: names of nodes."""
+    """Yield an open client of the cluster. `endpoints` are node names."""
     connector = arguments.pop("connector", None) or MemoryConnector(cluster)
     addresses = [cluster.nodes[name].address for name in endpoints if name in cluster.nodes]
     kv = Client(addresses, connector=connector, rng=random.Random(seed), **arguments)
@@ -29,7 +29,7 @@ async def client_of(
 
 
 def check_settled(kv: Client) -> None:
-    """After closing nothing is counted as waiting, and every sequence number is accounted for."""
+    """Check that a closed client has no waiting operations and no outstanding sequence numbers."""
     dispatcher = kv._dispatcher
     assert dispatcher is not None
     assert dispatcher.waiting == 0

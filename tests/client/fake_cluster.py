@@ -1,8 +1,8 @@
-"""A store in one process that speaks the stream and misbehaves on command.
+"""An in-process fake cluster that speaks the stream protocol and supports fault injection.
 
 Its shards run the real state machine. There is no replication: all nodes see the same state at once.
 
-Invariant: `Shard.log` has one row for each execution of a mutation; a mutation executed twice shows there.
+Invariant: `Shard.log` has one row per execution of a mutation, so it reveals duplicate executions.
 """
 
 from __future__ import annotations
@@ -61,13 +61,13 @@ LOOK_SECONDS = 0.02  # how often a waiting GetRoutes checks for a change
 
 
 class Act(Enum):
-    """What a node does with a frame instead of executing and answering it."""
+    """A fault that replaces a node's normal handling of a frame."""
 
-    DROP_BEFORE = auto()  # closes the connection
+    DROP_BEFORE = auto()  # closes the connection without executing
     DROP_AFTER = auto()  # executes, then closes
-    HANG = auto()  # never answers, nor executes
+    HANG = auto()  # neither executes nor answers
     HANG_AFTER = auto()  # executes, never answers
-    GARBAGE = auto()  # answers with bytes that are no message
+    GARBAGE = auto()  # answers with undecodable bytes
     SHORT = auto()  # executes, and answers with one result too few
 
 
@@ -79,7 +79,7 @@ class Refuse:
     definite: bool | None = None
     retry_after_ms: int | None = None
     routes: tuple[Route, ...] = ()
-    execute: bool = False  # first, as after a proposal whose fate is not known
+    execute: bool = False  # execute before refusing, like a proposal whose outcome is unknown
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,7 @@ class Shard(MemoryShard):
 
 
 class Node:
-    """One node's way of answering; its connections belong to a transport (memory or WebSocket)."""
+    """A fake node's request handling. A transport (in-memory or WebSocket) owns its connections."""
 
     def __init__(self, cluster: Cluster, name: str, address: str) -> None:
         self.cluster = cluster
@@ -147,14 +147,14 @@ class Node:
         self.up = True
         self.connections: set[Peer] = set()
         self.dialled = 0
-        self.frames: list[Mutate | Read] = []  # all that came, in order
-        self.hint: Callable[[Route], Route] = lambda route: route  # what this node believes of a route
-        self.lets_wait = True  # or answers requests that wait at once, as a node that stops
+        self.frames: list[Mutate | Read] = []  # all frames received, in order
+        self.hint: Callable[[Route], Route] = lambda route: route  # maps a route to this node's view of it
+        self.lets_wait = True  # if False, long polls return at once, as on a stopping node
         self.asked: list[GetRoutes] = []
-        self._shown: object = None  # what was shown at the last version
+        self._shown: object = None  # the routing state as of `_version`
         self._version = 1_000 * len(cluster.nodes_made)
         cluster.nodes_made.append(self)
-        self.mute = False  # takes messages and never says anything, not even Pong: a paused process
+        self.mute = False  # accepts messages but sends nothing, not even Pong, like a paused process
 
     def kill(self) -> None:
         self.up = False
@@ -162,7 +162,7 @@ class Node:
             peer.close()
 
     def routes_version(self) -> int:
-        """Another one with each change of what this node would report."""
+        """Return a version that changes whenever this node's routing information does."""
         shown = (self.cluster.routes(self), self.cluster.members())
         if shown != self._shown:
             self._shown = shown
@@ -226,7 +226,7 @@ class Node:
         return Results(frame.id, stamp, shard.read(reads))
 
     def _routes_for(self, frame: Mutate | Read, shard: Shard | None) -> tuple[Route, ...]:
-        """Of the shards that hold the frame's keys, and of the one that was asked for: no others."""
+        """Return only the routes of the addressed shard and of the shards that hold the frame's keys."""
         decode = decode_mutations if isinstance(frame, Mutate) else decode_reads
         known = self.cluster.routes(self)
 
@@ -244,7 +244,7 @@ class Node:
 
 
 class Peer:
-    """One connection as the node sees it: `push` answers, `close` ends it."""
+    """The node's side of one connection. `push` sends a reply, and `close` ends the connection."""
 
     def __init__(self, node: Node, send: Callable[[bytes], None], close: Callable[[], None]) -> None:
         self._node = node
@@ -306,7 +306,7 @@ class Peer:
             cluster.on_watch(node, self, frame)
 
     def _send_routes(self, frame: GetRoutes, until: float) -> None:
-        """Now, or when something has changed, or at that time."""
+        """Answer a GetRoutes as soon as its version is out of date, or at `until`."""
         loop = asyncio.get_running_loop()
         node, cluster = self._node, self._node.cluster
         version = node.routes_version()
@@ -377,8 +377,8 @@ class Cluster:
         self.protocol = 1
         self.limits = Limits()
         self.keyspaces = {"default": 1}
-        self.skew_ms = 0  # of the nodes' clocks
-        self.conf = 1  # of every shard: raised when their replicas change
+        self.skew_ms = 0  # offset of the nodes' clocks
+        self.conf = 1  # configuration version of all shards; incremented when their replicas change
         self.bare: set[str] = set()  # nodes without replicas
         self.nodes_made: list[Node] = []
         self.nodes = {f"n{i}": Node(self, f"n{i}", f"10.0.0.{i}:7001") for i in range(1, nodes + 1)}
@@ -391,11 +391,11 @@ class Cluster:
         self.on_watch: Callable[..., None] | None = None  # handles watch frames; see fake_watches.py
         self.script: Script | None = None
         self._faults: deque[Fault | None] = deque()
-        self.messages: list[list[Request]] = []  # messages as they came
+        self.messages: list[list[Request]] = []  # all messages received, in order
 
-    # -- what happens
+    # -- faults and topology changes
     def then(self, *faults: Fault | None) -> None:
-        """What becomes of the next frames of operations, one each; afterwards all is well again."""
+        """Queue one fault for each of the next Mutate or Read frames. Later frames are unaffected."""
         self._faults.extend(faults)
 
     def fault_for(self, node: Node, frame: Mutate | Read) -> Fault | None:
@@ -418,14 +418,14 @@ class Cluster:
         left.results |= right.results
 
     def add_node(self, name: str, address: str, *, bare: bool = False) -> None:
-        """It gets a replica of every shard, or none."""
+        """Add a node with a replica of every shard, or with none if `bare`."""
         self.nodes[name] = Node(self, name, address)
         if bare:
             self.bare.add(name)
         else:
             self.conf += 1
 
-    # -- what is so
+    # -- current state
     def stamp(self) -> int:
         return 1_700_000_000_000 + int(asyncio.get_running_loop().time() * 1000) + self.skew_ms
 
@@ -445,7 +445,7 @@ class Cluster:
         )
 
     def members(self) -> tuple[tuple[str, str], ...]:
-        """Those that are alive."""
+        """Return (name, address) of each live node."""
         return tuple((node.name, node.address) for node in self.nodes.values() if node.up)
 
     def routes(self, node: Node) -> tuple[Route, ...]:
@@ -462,7 +462,7 @@ class Cluster:
         return frames
 
     def log(self) -> list[tuple[bytes, int, Mutation]]:
-        """Every execution of every shard."""
+        """Return the executed mutations of all shards."""
         return [row for shard in self.shards.values() for row in shard.log]
 
     def frames(self) -> list[Mutate | Read]:

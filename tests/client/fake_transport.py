@@ -1,4 +1,4 @@
-"""Two ways to a fake cluster: in memory (for the virtual loop), and real WebSockets on a local port."""
+"""Two transports to a fake cluster: in-memory (for the virtual loop), and real WebSockets on a local port."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LATENCY_SECONDS = 0.001
 
 
 class MemoryConnection:
-    """Both directions are FIFO and take the connector's latency."""
+    """An in-memory connection. Each direction is FIFO and is delayed by the connector's latency."""
 
     def __init__(self, node: Node, connector: MemoryConnector) -> None:
         self._loop = asyncio.get_running_loop()
@@ -67,7 +67,7 @@ class MemoryConnection:
             self._wake.set()
 
     def _end(self) -> None:
-        """Answers on the way are lost with the connection."""
+        """End the connection. Replies in flight are lost."""
         self._ended = True
         self._wake.set()
 
@@ -76,7 +76,7 @@ class MemoryConnector:
     def __init__(self, cluster: Cluster, *, latency: float = LATENCY_SECONDS) -> None:
         self._cluster = cluster
         self.latency = latency  # seconds, one way
-        self.black_holes: set[str] = set()  # addresses that never answer a dial
+        self.black_holes: set[str] = set()  # addresses where a dial hangs
         self.closed = False
 
     async def dial(self, address: str) -> MemoryConnection:
@@ -96,7 +96,7 @@ class MemoryConnector:
 async def serve(
     cluster: Cluster, *, middlewares: Sequence[Middleware] = (), tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[list[str]]:
-    """The cluster's nodes on real ports; their addresses become those."""
+    """Serve the cluster's nodes on real ports, and update their addresses to match."""
     runners: list[web.AppRunner] = []
     try:
         for node in cluster.nodes.values():

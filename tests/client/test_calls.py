@@ -1,4 +1,4 @@
-"""What the calls return and refuse, with everything well behind them."""
+"""Results and errors of the client's methods against a healthy cluster."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_batches() -> None:
 
 @simulated
 async def test_a_batch_over_two_shards_is_refused_on_old_nodes() -> None:
-    """But only after the routes were asked for again: the shards may have merged."""
+    """The call fails only after refreshing the routes, because the shards may have merged."""
     cluster = Cluster(splits=(b"m",))
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -175,7 +175,7 @@ async def test_a_stale_read_that_a_follower_refuses_goes_to_the_leader() -> None
 async def test_wrong_arguments_never_leave_the_client() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
-        await kv.put("warm", "up")  # the limits are known from here on
+        await kv.put("warm", "up")  # ensures that the client has the server's limits
         before = len(cluster.frames())
         odd: Any = 1
         wrong: list[tuple[type[Exception], Any]] = [
@@ -207,11 +207,11 @@ async def test_wrong_arguments_never_leave_the_client() -> None:
 
 
 class Bytes(bytes):
-    """As libraries have them."""
+    """A bytes subclass, as some libraries define."""
 
 
 class Number:
-    """As numpy has them: no int, but stands for one."""
+    """Like a NumPy integer: not an int, but usable as one."""
 
     def __index__(self) -> int:
         return 1
@@ -304,7 +304,7 @@ async def test_routes() -> None:
 
 @simulated
 async def test_calls_of_one_turn_travel_in_one_frame_a_shard() -> None:
-    """And in one message a node."""
+    """The frames for one node also share one message."""
     cluster = Cluster(2, splits=(b"c", b"f", b"i"))
     async with client_of(cluster) as kv:
         await kv.get_many(["a", "d", "g", "j"])
@@ -321,13 +321,13 @@ async def test_calls_of_one_turn_travel_in_one_frame_a_shard() -> None:
 
 @simulated
 async def test_gets_of_large_values_share_frames_and_scans_do_so_less() -> None:
-    """A frame is answered as a whole: what holds many small records would take long, and a few large values do not."""
+    """A frame is answered as a whole. Many small records would delay it, but a few large values do not."""
     cluster = Cluster(1)
     keys = [f"k{number}" for number in range(10)]
     async with client_of(cluster) as kv:
         for key in keys:
             await kv.put(key, bytes(100_000))
-        for _ in range(3):  # the client learns how large answers are
+        for _ in range(3):  # let the client learn the response size
             assert len(await kv.get_many(keys)) == len(keys)
         cluster.nodes["n1"].frames.clear()
         await asyncio.gather(*map(kv.get, keys))
@@ -347,7 +347,7 @@ async def test_frames_keep_within_the_limits() -> None:
         await asyncio.gather(*(kv.put(f"k{i}", b"x" * size) for i, size in enumerate(sizes)))
         assert len(await kv.get_many([f"k{i}" for i in range(120)])) == 120
     counts = [len(shard_log) for shard_log in [cluster.log()]]
-    assert counts == [120]  # each once; the cluster refuses over-long messages and frames
+    assert counts == [120]  # each executed once; the cluster rejects oversized messages and frames
 
 
 @simulated

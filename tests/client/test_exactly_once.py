@@ -1,8 +1,10 @@
-"""The promise as a property: whatever the connections do, an acknowledged mutation took effect once, a failed one
-never, an unknown one at most once; and what was read back agrees.
+"""Exactly-once semantics as a property, under arbitrary connection faults.
 
-Method: random programs of callers run against a cluster that drops, hangs, delays, garbles, refuses, moves leaders,
-splits, merges, pauses and kills its nodes at random, on virtual time; the cluster's log counts executions.
+An acknowledged mutation took effect once, a failed one never, and one with an unknown outcome at most once. Reads agree
+with these outcomes.
+
+Random callers run in virtual time against a cluster that randomly drops, stalls, delays, garbles and refuses frames,
+moves leaders, splits and merges shards, and pauses and kills nodes. The cluster's log counts executions.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class Book:
     ok: list[bytes] = field(default_factory=list)
     failed: list[bytes] = field(default_factory=list)
     unknown: list[bytes] = field(default_factory=list)
-    increments: Counter[str] = field(default_factory=Counter)  # acknowledged ones, by counter
+    increments: Counter[str] = field(default_factory=Counter)  # acknowledged increments, by counter
     doubtful: Counter[str] = field(default_factory=Counter)
 
     def note(self, value: bytes, error: KVError | None) -> None:
@@ -72,7 +74,7 @@ def random_fault(rng: random.Random, rate: float) -> Fault | None:
 
 
 async def disturb(cluster: Cluster, rng: random.Random) -> None:
-    """Leaders move, processes die and pause, shards split and merge."""
+    """Randomly move leaders, kill and pause nodes, and split and merge shards."""
     while True:
         await asyncio.sleep(rng.uniform(0.05, 0.8))
         node = rng.choice(list(cluster.nodes.values()))
@@ -103,7 +105,7 @@ async def disturb(cluster: Cluster, rng: random.Random) -> None:
 
 
 async def call(kv: Client, name: str, rng: random.Random, book: Book) -> None:
-    """One call of a caller, written down."""
+    """Make one random call, and record its outcome in `book`."""
     value = name.encode()
     key = rng.choice("aefhkoqsxz") + str(rng.randrange(5))
     timeout = rng.choice([0.05, 0.5, 5.0])
@@ -180,7 +182,7 @@ async def run(seed: int, *, node_frames: bool = False) -> Book:
 
 def check(cluster: Cluster, book: Book, final: dict[str, int]) -> None:
     log = cluster.log()
-    assert len({(session, seq) for session, seq, _ in log}) == len(log)  # no number executed twice
+    assert len({(session, seq) for session, seq, _ in log}) == len(log)  # no sequence number executed twice
     executed = Counter(operation.value for _, _, operation in log if isinstance(operation, Put))
     assert all(executed[value] == 1 for value in book.ok)
     assert all(executed[value] == 0 for value in book.failed)
@@ -195,7 +197,7 @@ def check(cluster: Cluster, book: Book, final: dict[str, int]) -> None:
 
 
 def cluster_did(cluster: Cluster, session: bytes, seq: int) -> bool:
-    """Whether that compare-and-set changed anything."""
+    """Return whether that compare-and-set succeeded."""
     return any(isinstance(shard.results.get((session, seq)), int) for shard in cluster.shards.values())
 
 
@@ -220,7 +222,7 @@ def test_acknowledged_once_failed_never_unknown_at_most_once(first: int) -> None
 
 
 def break_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lost frame is taken for one that did nothing."""
+    """Inject a bug: the client assumes that a lost frame had no effect."""
 
     def trusting(self: Dispatcher, flight: Flight) -> list[Pending]:
         for pending in flight.pendings:
@@ -231,7 +233,7 @@ def break_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def break_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A retry gets a new number."""
+    """Inject a bug: each retry gets a new sequence number."""
     again = Dispatcher._again
 
     def renumbering(self: Dispatcher, pendings: list[Pending]) -> None:

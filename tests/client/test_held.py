@@ -1,7 +1,7 @@
-"""Operations wait for their shard's frame while it is in progress: that frames get full, and nothing is lost.
+"""Operations are held while their shard has a frame in flight, so that frames fill up and none is lost.
 
-A node that answers late, or not at all, keeps frames in flight; each call is made in a turn of its own, so that without
-waiting each would have a frame of its own.
+A node that answers late, or never, keeps frames in flight. Each call is made in a separate event loop iteration, so
+that without holding each would get its own frame.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Node
 
 SHARDS = [b"%02d" % number for number in range(8)]
-"""A key in each of them."""
+"""One key in each shard."""
 DELAY = 0.2
 
 
@@ -47,7 +47,7 @@ def frame_sizes(node: Node) -> list[int]:
 
 @simulated
 async def test_a_shard_has_one_frame_in_flight() -> None:
-    """What comes meanwhile shares the next one, in its order, and is executed once."""
+    """Operations submitted meanwhile share the next frame, in order, and are executed once."""
     cluster = slow_cluster()
     async with client_of(cluster) as kv:
         await kv.put(b"00", b"warm")
@@ -63,7 +63,7 @@ async def test_a_shard_has_one_frame_in_flight() -> None:
 
 @simulated
 async def test_a_busy_node_gets_no_more_frames() -> None:
-    """Whoever lost patience then would ask it for more, and emptier ones."""
+    """A client that gave up waiting would load the busy node with more, smaller frames."""
     sent: list[float] = []
 
     def slow(node: Node, frame: Mutate | Read) -> Delay:
@@ -72,7 +72,7 @@ async def test_a_busy_node_gets_no_more_frames() -> None:
 
     cluster = slow_cluster()
     async with client_of(cluster) as kv:
-        for _ in range(4):  # it learns how long that takes
+        for _ in range(4):  # let the client learn the latency
             await kv.put(b"00", b"")
         cluster.script = slow
         await asyncio.gather(*await one_by_one(kv, [b"00-%03d" % number for number in range(500)]))
@@ -82,7 +82,7 @@ async def test_a_busy_node_gets_no_more_frames() -> None:
 
 @simulated
 async def test_very_many_have_two_frames_that_take_turns() -> None:
-    """So neither the node nor the callers have nothing to do while the others work."""
+    """With two alternating frames, the node and the callers work concurrently."""
     cluster = slow_cluster()
     keys = [b"00-%04d" % number for number in range(4 * FULL_FRAME)]
     async with client_of(cluster) as kv:
@@ -171,7 +171,7 @@ async def test_closing_ends_what_waits() -> None:
 
 
 def test_two_frames_at_most() -> None:
-    """The second one only if it is full, and nothing waits that it would overtake."""
+    """A second frame is sent only if it is full and would overtake no held operation."""
     held = Held()
     key = (1, 1, MUTATION)
     assert not held.must_wait(key, 1)
@@ -182,7 +182,7 @@ def test_two_frames_at_most() -> None:
     assert held.must_wait(key, FULL_FRAME)
     held.add(key, [])
     assert held.on_back(key, 0.0) is None
-    assert held.must_wait(key, FULL_FRAME)  # behind those
+    assert held.must_wait(key, FULL_FRAME)  # queued behind the held operations
     assert held.on_back(key, 0.0) == []
     assert not held.must_wait(key, 1)
 
@@ -214,7 +214,7 @@ async def test_who_waits_goes_with_a_full_frame_before_the_last_one_is_back() ->
 
 @simulated
 async def test_an_answer_that_does_not_come_is_not_waited_for() -> None:
-    """A node that leads the shard no more may never answer what it has proposed."""
+    """A node that has lost leadership may never answer a frame that it proposed."""
     cluster = slow_cluster()
     async with client_of(cluster) as kv:
         await kv.put(b"00", b"warm")
@@ -230,7 +230,7 @@ async def test_an_answer_that_does_not_come_is_not_waited_for() -> None:
 
 @simulated
 async def test_batches_that_never_cease_do_not_hold_an_operation_for_ever() -> None:
-    """Atomic batches go at once, and of this shard one is always in progress."""
+    """Atomic batches are sent immediately, so this shard always has a frame in flight."""
     cluster = slow_cluster()
     async with client_of(cluster) as kv:
         await kv.put(b"00", b"warm")

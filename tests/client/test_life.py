@@ -1,4 +1,4 @@
-"""Opening, closing, cancelling: nothing is left behind and nobody disturbs another."""
+"""Opening, closing and cancellation leak no resources and do not affect other callers."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_cancelled_before_it_was_sent() -> None:
     async with client_of(cluster) as kv:
         await kv.put("warm", "up")
         call = asyncio.ensure_future(kv.get("a"))
-        await asyncio.sleep(0)  # it is in the inbox
+        await asyncio.sleep(0)  # the operation is now in the inbox
         call.cancel()
         assert await kv.put("b", "1") == 2
 
@@ -98,7 +98,7 @@ async def test_closing_ends_what_is_in_flight_with_the_right_outcome() -> None:
     assert [result.outcome for result in results if isinstance(result, KVError)] == [
         "unknown",
         "failed",
-        "unknown",  # it shared the frame of "a"
+        "unknown",  # shared a frame with "a"
         "failed",
     ]
     assert not any(node.connections for node in cluster.nodes.values())
@@ -122,7 +122,7 @@ async def test_closing_while_connecting_and_waiting_for_routes() -> None:
 
 @simulated
 async def test_closing_during_every_stage() -> None:
-    """Whatever the moment, closing leaves no task, no complaint and no caller without an answer."""
+    """Closing at any point leaks no task, reports no error to the loop, and completes every call."""
     for milliseconds in range(0, 60, 1):
         cluster = Cluster(splits=(b"k5",))
         cluster.then(None, Act.DROP_AFTER, Refuse(Code.NOT_LEADER), None, Act.GARBAGE)
@@ -191,7 +191,7 @@ def test_an_error_of_our_own_does_not_hang_callers() -> None:
 
 @simulated
 async def test_the_window_of_frames_is_bounded_and_moves_on() -> None:
-    """Each turn one operation: frames pile up to the window, then operations gather until there is room."""
+    """With one operation per iteration, frames fill the window, and further operations queue until there is room."""
     cluster = Cluster(1)
     async with client_of(cluster, timeout=20) as kv:
         await kv.put("warm", "up")

@@ -1,6 +1,6 @@
-"""The client hears of changes: one request waits on one node while the client is in use, and nothing when it is not.
+"""The client long-polls one node for route changes while it is in use, and stops when it is idle.
 
-Method: the fake cluster on virtual time; what each node was asked is counted. Whole real clusters: test_real_cluster.
+The tests count each fake node's requests, in virtual time. See test_real_cluster for real clusters.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MOMENT = 0.2
 
 
 async def use(kv: Client, seconds: float, *, every: float = 0.5) -> None:
-    """Write now and then."""
+    """Keep the client in use with periodic writes."""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     while loop.time() < end:
@@ -48,7 +48,7 @@ async def test_one_request_waits_on_one_node_while_in_use() -> None:
 
 @simulated
 async def test_who_asks_once_leaves_nothing_waiting() -> None:
-    """A command of kvctl."""
+    """This is how a kvctl command uses the client."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -95,7 +95,7 @@ async def test_a_split_is_heard_of_without_a_refusal() -> None:
 
 @simulated
 async def test_goes_on_when_all_it_was_started_with_are_gone() -> None:
-    """Nodes are replaced one after the other; those of the end had no replicas when the first ones went."""
+    """Nodes are replaced one by one. The last ones had no replicas yet when the first ones left."""
     cluster = Cluster(1)
     async with client_of(cluster, endpoints=("n1",)) as kv:
         await use(kv, 3.0)
@@ -139,7 +139,7 @@ async def test_the_next_node_is_listened_to_when_one_is_lost_or_stops() -> None:
 
 @simulated
 async def test_a_node_that_says_nothing_is_left() -> None:
-    """Paused: its connection stays open. Operations go to another one, which leads meanwhile."""
+    """The polled node is paused with its connection open. Operations go to another node, which is now the leader."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await use(kv, 3.0)
@@ -170,7 +170,7 @@ async def test_many_changes_do_not_make_many_requests() -> None:
 
 @simulated
 async def test_a_request_that_waits_is_not_pinged_for() -> None:
-    """Nothing is expected of the node meanwhile, so its silence says nothing."""
+    """No response is due during a long poll, so silence does not indicate a failure."""
     cluster = Cluster(1)
     async with client_of(cluster) as kv:
         await use(kv, 3.0)

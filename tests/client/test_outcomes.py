@@ -36,7 +36,7 @@ def mutations(cluster: Cluster) -> list[Mutate]:
     return [frame for frame in cluster.frames() if isinstance(frame, Mutate)]
 
 
-# -- lost answers
+# -- lost responses
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_a_mutation_whose_answer_was_lost_takes_effect_once(faults: list[Fault])
             assert await kv.cas("a", "2", revision=revision) == 3
         assert [seq for _, seq, _ in cluster.log()] == [1, 2, 3]
         sent = [frame for frame in mutations(cluster) if frame.low == 2]
-        assert len(sent) >= len(faults) + 1  # after a lost connection other nodes are asked too
+        assert len(sent) >= len(faults) + 1  # after a lost connection, other nodes are tried too
         assert len({(frame.session, frame.issued_at, bytes(frame.operations)) for frame in sent}) == 1
 
     test()
@@ -75,7 +75,7 @@ def test_a_mutation_whose_answer_was_lost_takes_effect_once(faults: list[Fault])
 
 @simulated
 async def test_a_lost_conflict_is_reported_as_it_was() -> None:
-    """A retry of a failed compare-and-set gets the answer of the first attempt, though the key has changed since."""
+    """A retry of a failed compare-and-set returns the first attempt's result, although the key has since changed."""
     cluster = Cluster()
     async with client_of(cluster) as kv, client_of(cluster, seed=2) as other:
         first = await other.put("a", "theirs")
@@ -137,7 +137,7 @@ async def test_a_mutation_that_was_only_refused_has_failed() -> None:
 
 @simulated
 async def test_one_doubtful_attempt_makes_the_whole_unknown() -> None:
-    """Whatever definite refusals come before or after it."""
+    """Definite refusals before or after that attempt do not change the outcome."""
     for doubt in (Act.DROP_BEFORE, Act.DROP_AFTER, Refuse(Code.TIMEOUT), Refuse(Code.UNAVAILABLE, definite=False)):
         for last in (Code.OVERLOADED, Code.FORBIDDEN, Code.INVALID, Code.NOT_LEADER, Code.SESSION_EXPIRED):
             cluster = Cluster()
@@ -182,7 +182,7 @@ async def test_late_answers_are_dropped() -> None:
         assert cluster.nodes["n1"].dialled == 1
 
 
-# -- refusals that are final
+# -- non-retryable refusals
 
 
 @simulated
@@ -202,7 +202,7 @@ async def test_final_refusals_are_reported_at_once() -> None:
 
 @simulated
 async def test_one_bad_operation_does_not_spoil_the_others() -> None:
-    """The node refuses a frame as malformed: the frame is taken apart until the bad one is alone."""
+    """When the node rejects a frame as malformed, the client splits it until the bad operation is isolated."""
     cluster = Cluster()
 
     def refuse_bad(node: object, frame: object) -> Fault | None:
@@ -239,7 +239,7 @@ async def test_the_servers_pause_is_kept_and_an_impossible_one_is_reported_at_on
         assert caught.value.outcome == "failed"
         assert caught.value.retry_after_ms == 60_000
         assert now() - before < 0.01
-        # When it may have happened, that is worth one more question before the deadline.
+        # If the write may have been applied, the client retries once more before the deadline.
         cluster.then(Act.DROP_AFTER, Refuse(Code.DISK_FULL, retry_after_ms=60_000))
         assert await kv.put("a", "1") > 0
 
@@ -282,7 +282,7 @@ async def test_a_retry_that_is_too_old_is_unknown() -> None:
 
 @simulated
 async def test_a_refused_first_attempt_may_still_be_restamped() -> None:
-    """Definite refusals before it do not make it a retry of something that may have happened."""
+    """Earlier attempts that were definitely refused cannot have taken effect, so a new timestamp is safe."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -304,7 +304,7 @@ async def test_the_stamp_is_fixed_at_the_first_sending() -> None:
 
 @simulated
 async def test_mutations_of_different_age_are_not_mixed_in_a_frame() -> None:
-    """Two frames are lost together; their operations are sent again under their own stamps."""
+    """When two frames are lost together, their operations are resent with their original timestamps."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -325,7 +325,7 @@ async def test_mutations_of_different_age_are_not_mixed_in_a_frame() -> None:
 
 @simulated
 async def test_a_shard_whose_clock_is_behind() -> None:
-    """Shard 2's clock is an hour ahead of shard 3's (a jump is being absorbed): each is stamped by its own clock."""
+    """After a clock jump, shard 2 is an hour ahead of shard 3. Each mutation is timestamped by its shard's clock."""
     cluster = Cluster(1, splits=(b"m",))
     cluster.shards[2].skew_ms = 3_600_000
     cluster.skew_ms = 0
@@ -345,7 +345,7 @@ async def test_a_stamp_ahead_of_the_shard_is_corrected_before_the_caller_hears_o
         assert await kv.put("a", "2") == 2
         _, refused, corrected = mutations(cluster)
         assert corrected.issued_at < refused.issued_at - 50_000
-        # A retry must keep its stamp; the shard's clock catches up with it.
+        # A retry must keep its timestamp, and succeeds once the shard's clock catches up.
         await asyncio.sleep(6)
         cluster.shards[2].skew_ms = -60_000 - 6_000
         cluster.then(Act.DROP_BEFORE)

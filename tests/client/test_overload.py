@@ -180,4 +180,4 @@ async def test_many_transact_callers_keep_the_commit_rate_with_definite_outcomes
     assert set(seen) == {Overloaded}
     assert queue.shed < commits / 4
     reads = sum(cost_of(frame) for frame in cluster.frames() if not isinstance(frame, Mutate))
-    assert reads / 2 < commits + 1_000  # only the first calls, which all start together, read in vain
+    assert reads / 2 < commits + 1_000  # only the first calls, which all start together, waste a read

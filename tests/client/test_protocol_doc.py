@@ -1,7 +1,7 @@
-"""docs/protocol.md against the code, and a client written from it alone.
+"""Checks docs/protocol.md against the code, and tests a client written from that document alone.
 
-The tables of the document are read and compared with the structs and tables of kvstore.base. The little client below
-uses the `msgpack` package and nothing of kvstore; what it knows is what the document says.
+The document's tables are parsed and compared with the structs and tables in kvstore.base. The small client below uses
+the `msgpack` package and nothing from kvstore.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ DOCUMENT = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 
 
 def section(title: str) -> str:
-    """The text below that heading, to the next one."""
+    """Return the text between that heading and the next."""
     found = re.search(rf"^##+ (?:\d\. )?{re.escape(title)}$(.*?)(?=^##|\Z)", DOCUMENT, re.MULTILINE | re.DOTALL)
     assert found is not None, title
     return found[1]
 
 
 def rows(title: str) -> list[list[str]]:
-    """The cells of the section's first table, without its head."""
+    """Return the cells of the section's first table, without the header."""
     lines = [line for line in section(title).splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
@@ -55,7 +55,7 @@ DEFAULTS['"key"'] = "key"
 
 
 def check_fields(text: str, struct: type[msgspec.Struct]) -> None:
-    """`name: type = default, ...` names the fields of the struct, in their order, with their defaults and types."""
+    """Check that `name: type = default, ...` matches the struct's fields in order, type and default."""
     reported = [re.fullmatch(r"(\w+): (.+?)(?: = (.+))?", part) for part in text.split(", ")]
     infos = msgspec.structs.fields(struct)
     assert [one[1] for one in reported if one is not None] == [info.name for info in infos]
@@ -180,13 +180,13 @@ def test_the_example() -> None:
 def test_elements_may_be_added_at_the_end() -> None:
     later = msgpack.packb([[2, 7, 1_000, [None], 0, 0, "new"], [5, 8, 1_000, "new"]])
     assert [type(one) for one in frames.decode_replies(later)] == [frames.Results, frames.Pong]
-    first = [2, 1, 2, 1, 5_000, b"", 0, 0, [[2, 0, b"a"]]]  # of a client that names no keyspace
+    first = [2, 1, 2, 1, 5_000, b"", 0, 0, [[2, 0, b"a"]]]  # from a client that omits the keyspace
     reported = frames.decode_requests(msgpack.packb([first, [*first, 7], [*first, 7, False, b"", "new"]]))
     assert [one.keyspace for one in reported if isinstance(one, frames.Mutate)] == [0, 7, 7]
     assert frames.decode_replies(msgpack.packb([[2, 7, 1_000, [None]]])) == [frames.Results(7, 1_000, [None])]
 
 
-# -- a client from the document alone
+# -- a client written from the document alone
 
 MUTATE, READ, GET_ROUTES, PING = 2, 3, 4, 5
 RESULTS, REFUSED, ROUTES, PONG = 2, 3, 4, 5
@@ -194,7 +194,7 @@ PUT, DELETE, CAS, GET, BATCH, DELETE_RANGE, SCAN = range(1, 8)
 
 
 class TinyClient:
-    """One request at a time. Knows the leader of the shard, follows it, and repeats what got lost."""
+    """Sends one request at a time, follows the shard's leader, and resends lost requests."""
 
     def __init__(self, http: aiohttp.ClientSession, address: str) -> None:
         self.http = http
@@ -208,7 +208,7 @@ class TinyClient:
         self.retries = 0
 
     async def exchange(self, frame: list[Any]) -> list[Any]:
-        """Send a frame, get its answer. Raises ConnectionError."""
+        """Send a frame and return its reply. Raises ConnectionError."""
         if self.socket is None or self.socket.closed:
             self.socket = await self.http.ws_connect(f"ws://{self.address}/v1/stream")
             await self.socket.send_bytes(msgpack.packb([[1, 1, "tiny"]]))
@@ -233,7 +233,7 @@ class TinyClient:
         return decoded
 
     async def ask(self, tag: int, operations: list[Any]) -> list[Any]:
-        """Results; follows NOT_LEADER and STALE_ROUTE, repeats after a lost connection."""
+        """Return the operations' results. Follows NOT_LEADER and STALE_ROUTE, and retries after a lost connection."""
         issued_at: int | None = None
         while True:
             try:
@@ -259,7 +259,7 @@ class TinyClient:
             await self.go(reply[7][0])
 
     async def go(self, route: list[Any]) -> None:
-        """To the leader that the route names."""
+        """Switch to the leader named in the route."""
         self.route = route
         if route[8] != self.address:
             self.address = route[8]
@@ -277,7 +277,7 @@ class TinyClient:
 
 
 async def test_a_client_from_the_document_alone() -> None:
-    """On the fake, which loses answers on command."""
+    """Runs against the fake cluster, which can drop responses on demand."""
     cluster = Cluster(2)
     async with serve(cluster) as addresses, aiohttp.ClientSession() as http:
         kv = TinyClient(http, addresses[1])
@@ -320,7 +320,7 @@ async def test_the_same_client_on_real_nodes() -> None:
         assert [item[0] for item in page[1]] == [b"a"]
         assert [item[0] for item in (await kv.read([SCAN, page[2], b""]))[1]] == [b"b"]
         assert (await kv.mutate([DELETE_RANGE, b"", b""]))[1] == 2
-        # A repeated number gets the answer of its first execution, whatever is asked now.
+        # A reused sequence number returns the result of its first execution, whatever the new operation is.
         kv.seq -= 1
         assert (await kv.mutate([PUT, b"a", b"9"]))[0] == 5
         assert await kv.read([GET, b"a"]) is None

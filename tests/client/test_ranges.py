@@ -1,4 +1,4 @@
-"""Scans and delete-ranges over shards and pages, also while the shards change."""
+"""Scans and range deletes across shards and pages, including during splits and merges."""
 
 from __future__ import annotations
 
@@ -123,8 +123,10 @@ async def test_a_step_whose_answer_was_lost_is_counted_once() -> None:
 
 @simulated
 async def test_a_merge_between_two_attempts_of_a_step_leaves_nothing_out() -> None:
-    """The first attempt deleted the left shard and its answer was lost; then the shards merged. The answer to the
-    retry is that of the left part, and must not be taken for the whole."""
+    """The retry's result covers only the old left shard, and must not be applied to the merged range.
+
+    The first attempt deleted the left shard's keys and its response was lost. Then the shards merged.
+    """
     cluster = Cluster(splits=(b"d",))
     async with client_of(cluster) as kv:
         await kv.put_many((key, "v") for key in KEYS)
@@ -156,8 +158,11 @@ async def test_a_split_between_two_attempts_of_a_step() -> None:
 
 @simulated
 async def test_a_step_that_was_done_before_a_split_is_not_done_again_behind_it() -> None:
-    """Its answer was lost, and a key that it had deleted was put again. That key lies in the right half now; the retry
-    is answered by the left one, which holds the range's start."""
+    """A retried range delete must not remove a key that was written after its first attempt.
+
+    The response was lost, and a deleted key was put again. After the split that key is in the right half, while the
+    retry is answered by the left half, which holds the start of the range.
+    """
     for start, gone in (("", len(KEYS)), ("a2", len(KEYS) - 2)):
         cluster = Cluster()
         async with client_of(cluster) as kv, client_of(cluster, seed=2) as other:
@@ -175,8 +180,11 @@ async def test_a_step_that_was_done_before_a_split_is_not_done_again_behind_it()
 
 @simulated
 async def test_a_question_that_was_answered_is_not_taken_for_the_step() -> None:
-    """The first attempt never arrived. After a split the client asks what became of it, and that answer is lost, too.
-    Then the halves merge, and the range would fit again."""
+    """The result of an outcome query must not be mistaken for the result of the delete.
+
+    The first attempt is never executed. After a split the client queries its outcome, and that response is lost too.
+    Then the halves merge, so the range fits in one shard again.
+    """
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put_many((key, "v") for key in KEYS)

@@ -1,4 +1,4 @@
-"""The client on real nodes in this process: the guide's programs as they stand, and a leader that dies."""
+"""The client against real in-process nodes: the guide's example programs, unmodified, and a leader crash."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_the_programs_of_the_guide_run() -> None:
 
 
 async def test_counters_over_the_death_of_a_leader() -> None:
-    """Compare-and-set increments: each acknowledged one counts once, and no caller sees an error."""
+    """Each acknowledged compare-and-set increment counts once, and no caller sees an error."""
     acknowledged: Counter[str] = Counter()
     progress: asyncio.Queue[None] = asyncio.Queue()
     stop = asyncio.Event()
@@ -58,7 +58,7 @@ async def test_counters_over_the_death_of_a_leader() -> None:
                 progress.put_nowait(None)
 
         async def go_on() -> None:
-            """Until a hundred more are acknowledged."""
+            """Wait for 100 more acknowledged increments."""
             while not progress.empty():
                 progress.get_nowait()
             for _ in range(100):

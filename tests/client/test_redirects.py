@@ -1,4 +1,4 @@
-"""Finding the leader: redirects, elections, splits, merges, nodes that come and go."""
+"""Leader discovery across redirects, elections, splits, merges and membership changes."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ async def test_a_moved_leader_is_followed_at_once() -> None:
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
         cluster.lead(2, "n3")
-        assert await took(kv.put("a", "2")) < 0.01  # two hops and a dial, no pause
+        assert await took(kv.put("a", "2")) < 0.01  # two round trips and a dial, with no backoff
         assert len(cluster.nodes["n1"].frames) == 2
         await kv.get("a")
         assert len(cluster.nodes["n3"].frames) == 2
-    assert [seq for _, seq, _ in cluster.log()] == [1, 2]  # the number did not change with the redirect
+    assert [seq for _, seq, _ in cluster.log()] == [1, 2]  # the redirect kept the sequence number
 
 
 @simulated
@@ -58,7 +58,7 @@ async def test_without_a_hint_the_other_nodes_are_tried() -> None:
 
 @simulated
 async def test_an_election_is_waited_for() -> None:
-    """No leader for two seconds: the operation succeeds soon after there is one, and the nodes are not stormed."""
+    """After 2 s without a leader, operations succeed soon after the election, and retries do not flood the nodes."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -120,7 +120,7 @@ async def test_a_merge_is_followed() -> None:
 
 @simulated
 async def test_a_stale_route_reported_by_the_entry_is_definite_and_retried() -> None:
-    """The shard split between staging and applying: each operation carries the refusal, without routes."""
+    """The shard split between staging and apply, so each operation fails individually, without new routes."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -133,7 +133,7 @@ async def test_a_stale_route_reported_by_the_entry_is_definite_and_retried() -> 
 
 @simulated
 async def test_a_node_behind_us_is_no_news() -> None:
-    """A new leader that has not applied the split yet answers with the older descriptors; we wait for it."""
+    """A new leader that has not yet applied the split returns older routes. The client waits for it to catch up."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         cluster.split(2, b"m", child=5, leader="n1")
@@ -173,7 +173,7 @@ async def test_all_first_endpoints_may_vanish() -> None:
 
 @simulated
 async def test_new_nodes_are_heard_of_while_in_use() -> None:
-    """The client refreshes its routes while it is in use; so it knows nodes that joined after it began."""
+    """An active client refreshes its routes, so it discovers nodes that joined after it started."""
     cluster = Cluster(2)
     async with client_of(cluster, endpoints=("n1",)) as kv:
         for _ in range(80):
@@ -218,7 +218,7 @@ async def test_a_leader_in_a_black_hole_holds_operations_only_once() -> None:
 
 @simulated
 async def test_a_silent_leader_is_given_up_before_the_deadline() -> None:
-    """The process is paused: its connection stays open and says nothing. Another one leads after 1.2 s."""
+    """The leader is paused, so its connection stays open but silent. Another node takes over after 1.2 s."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -234,7 +234,7 @@ async def test_a_silent_leader_is_given_up_before_the_deadline() -> None:
 
 @simulated
 async def test_a_slow_network_is_not_silence() -> None:
-    """Four megabytes at 1.3 MB/s: neither an answer nor a pong can come for three seconds."""
+    """Sending 4 MB at 1.3 MB/s delays both the response and any pong by 3 s."""
     cluster = Cluster(1)
     connector = MemoryConnector(cluster)
     async with client_of(cluster, connector=connector, timeout=20) as kv:
@@ -323,7 +323,7 @@ async def test_a_node_of_another_cluster_is_never_used() -> None:
 
 @simulated
 async def test_a_node_is_not_forgotten_while_it_is_being_connected() -> None:
-    """What is sent over a connection that nobody knows of would have no deadline."""
+    """Requests on a connection that the client no longer tracks would never time out."""
     cluster = Cluster()
     lost = cluster.nodes["n3"]
     async with client_of(cluster, endpoints=("n1",)) as kv:
@@ -334,7 +334,7 @@ async def test_a_node_is_not_forgotten_while_it_is_being_connected() -> None:
         lost.up = False
         assert not await link.wait_open(1)
         lost.up = True
-        await asyncio.sleep(1)  # it may be tried again by then
+        await asyncio.sleep(1)  # wait out the reconnect backoff
         opening = asyncio.ensure_future(link.wait_open(1))
         await asyncio.sleep(0)
         nodes.prune([])

@@ -1,4 +1,4 @@
-"""The decisions, by table."""
+"""Table-driven tests of the retry policy."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_the_final_error_is_definite_only_if_all_attempts_were(kind: type[KVErro
     assert certain.detail == 5
     assert "why" in certain.message
     if kind.code in (Code.NOT_LEADER, Code.STALE_ROUTE, Code.TIMEOUT):
-        assert type(certain) is Unavailable  # "not leader" is the client's affair, not the caller's
+        assert type(certain) is Unavailable  # the client handles routing errors itself and hides them from callers
     else:
         assert type(certain) is kind
     unknown = final_error(kind("why"), uncertain=True)
@@ -89,7 +89,7 @@ def test_a_hunt_is_quick_at_first_and_never_a_busy_loop() -> None:
     while now < 1.0:
         delay = pace.miss(now, news=True, rng=rng)
         assert 0 < delay <= HUNT_SECONDS_MAX
-        assert pace.miss(now + delay / 2, news=True, rng=rng) == pytest.approx(delay / 2)  # the same pause
+        assert pace.miss(now + delay / 2, news=True, rng=rng) == pytest.approx(delay / 2)  # backoff is not extended
         now += delay
         tries += 1
     assert 10 <= tries <= 40

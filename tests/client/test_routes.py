@@ -1,4 +1,4 @@
-"""The route cache against the rule "(version, term) decides", by table and against a dumb second implementation."""
+"""The route cache orders routes by (version, term). Tested with tables and a naive reference implementation."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ BOUNDS = [b"", b"b", b"d", b"f", b"h"]
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[list[Route]]:
-    """Real histories of splits and merges; each element: the routes that cover the keyspace at that moment."""
+    """Generate a valid history of splits and merges. Each element is the full route list at one time."""
     moments = [[route(2, b"", b"")]]
     next_id = 3
     steps = draw(st.lists(st.tuples(st.integers(0, 99), st.sampled_from(BOUNDS[1:]), st.booleans()), max_size=8))
@@ -125,8 +125,10 @@ def histories(draw: st.DrawFn) -> list[list[Route]]:
 @settings(max_examples=150, deadline=None)
 @given(histories(), st.randoms(use_true_random=False))
 def test_any_order_of_hints_ends_with_the_newest_routes(moments: list[list[Route]], rng: object) -> None:
-    """However the hints of a real history are shuffled and repeated: once all routes of the last moment have come
-    after them, the table is exactly the last moment; and on the way the invariant holds (asserted inside)."""
+    """After shuffled and duplicated hints from a history, merging its final routes yields exactly those routes.
+
+    The table asserts its own invariant at each step.
+    """
     hints = [one for moment in moments for one in moment] * 2
     rng.shuffle(hints)  # type: ignore[attr-defined]
     routes = RouteTable()

@@ -1,4 +1,4 @@
-"""Sequence numbers, `low` and stamps."""
+"""Sequence numbers, the acknowledgement watermark (`low`) and timestamps."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ def test_ids_are_random_and_of_the_right_length() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(0, 50)), max_size=40))
 def test_low_never_passes_what_is_waited_for(steps: list[tuple[int, int]]) -> None:
-    """Against a set of all numbers that are waited for: low is at most their lowest, and at least the first of the
-    lowest one's block."""
+    """`low` lies between the lowest outstanding sequence number and the start of that number's block."""
     session = Session(random.Random(1))
     waiting: dict[int, SeqBlock] = {}
     given_out = 0

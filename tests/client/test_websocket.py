@@ -1,4 +1,4 @@
-"""The real network path: WebSockets on a local port, and the synchronous client on its thread."""
+"""The client over real WebSockets on a local port, and the synchronous client with its background thread."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_what_is_no_node_is_reported() -> None:
 
 
 async def test_an_endpoint_written_in_another_way_is_the_same_node() -> None:
-    """One connection a node, although the routes name 127.0.0.1 and the user wrote localhost."""
+    """The client opens one connection per node, even if the user wrote localhost and the routes say 127.0.0.1."""
     cluster = Cluster(1)
     async with serve(cluster) as addresses:
         port = addresses[0].rpartition(":")[2]
@@ -121,7 +121,7 @@ def test_a_scan_is_copied_with_the_same_synchronous_client() -> None:
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """Whoever is started in the background by a shell without job control ignores SIGINT, and so would this process."""
+    """Restore the SIGINT handler: a shell without job control starts background processes with SIGINT ignored."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -185,7 +185,7 @@ PROGRAM = """
 
 
 def test_ctrl_c_ends_a_program_cleanly() -> None:
-    """No complaint of asyncio about tasks, futures or transports on the way out."""
+    """asyncio prints no warnings about tasks, futures or transports at exit."""
     cluster = Cluster(1)
     with served_in_a_thread(cluster) as addresses:
         program = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""Tests with sockets run on both loops, and leave nothing behind."""
+"""Socket tests run on both event loops, and must not leak tasks or sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One gossip core under test, and shorthand for what it hears and says."""
+"""A harness for one gossip core, with helpers for the packets that it receives and sends."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Crate:
 
 @dataclass
 class Sent:
-    """A datagram, taken apart."""
+    """A decoded outgoing datagram."""
 
     address: str
     packet: Packet
@@ -107,7 +107,7 @@ class Sent:
 
 
 class Core:
-    """Node 0, and a clock that stands still until it is moved. `answered`: members that live answer its pings."""
+    """The core of node 0 on a manual clock. If `answered` is set, live members answer its pings."""
 
     def __init__(
         self, *others: Member, piggyback: Crate | None = None, seed: int = 1, answered: bool = False, **settings: Any
@@ -134,7 +134,7 @@ class Core:
         self.swim.receive(packet(*members, body=body, accuser=accuser), f"10.0.0.{source}:7001", self.now)
 
     def advance(self, seconds: float) -> list[Sent]:
-        """Let time pass, each timer at its time. What was sent meanwhile."""
+        """Advance the clock, firing each timer when it is due. Return the datagrams sent."""
         until = self.now + seconds
         sent = self.sent()
         while (at := self.swim.next_at()) <= until:
@@ -150,7 +150,7 @@ class Core:
 
     @property
     def digest(self) -> int:
-        """Of the members: who says the same has missed nothing."""
+        """The membership digest. A peer with the same digest has missed no update."""
         return self.swim._membership.digest
 
     def ping(self, sender: int, target: int = 0, *, ticket: int = 9, digest: int = 0) -> Ping:
@@ -165,7 +165,7 @@ class Core:
             self.swim.receive(packet(body=self.ack(ping)), target.address, self.now)
 
     def sent(self) -> list[Sent]:
-        """Since the last look; events and requests are kept."""
+        """Return the datagrams sent since the last call, and record events and TCP probe requests."""
         output = self.swim.take()
         self.events += output.events
         self.streams += output.probes

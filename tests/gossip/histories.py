@@ -1,5 +1,4 @@
-"""Made-up histories of shards: splits, merges, moves, elections; what leaders announced on the way, and what is true at
-the end."""
+"""Generated shard histories of splits, merges, moves and elections, with the hints announced and the final state."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ class Shard:
     version: int = 1
     conf: int = 1
     term: int = 1
-    leader: int = 1  # number of the node
+    leader: int = 1  # node number
     replicas: tuple[int, ...] = (1, 2, 3)
 
     def hint(self) -> Hint:
@@ -61,7 +60,7 @@ class History:
         return [shard.hint() for shard in self.shards]
 
     def step(self) -> None:
-        """One change; the leaders that it concerns tell of it."""
+        """Apply one random change, and record the hints that the affected leaders announce."""
         position = self.rng.randrange(len(self.shards))
         action = self.rng.choice((self.split, self.split, self.merge, self.move, self.elect, self.elect))
         action(position)
@@ -110,7 +109,7 @@ class History:
 
 
 def even_shards(count: int, *, version: int = 5, nodes: int = 5) -> list[Shard]:
-    """That many shards of one size, led by the nodes in turn."""
+    """Return `count` shards of equal size, with leaders assigned round-robin."""
     start, end = keyspace_range(KEYSPACE)
     bounds = [start, *(start + f"user{number:08}".encode() for number in range(1, count)), end]
     return [

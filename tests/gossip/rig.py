@@ -1,6 +1,6 @@
-"""Real drivers: UDP and HTTP on one port of the loopback each, with times ten times as short as in production.
+"""Real gossip drivers, each with UDP and HTTP on one loopback port, and intervals a tenth of those in production.
 
-Waiting is always for what a driver believes.
+Tests wait for a driver's membership view to change.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FAST = GossipSettings(
 
 
 class Parcels:
-    """A payload of texts that are sent once to whoever asks, and compared whole."""
+    """A payload of strings. Each is piggybacked once, and a sync compares the whole set."""
 
     def __init__(self) -> None:
         self.held: set[str] = set()
@@ -81,7 +81,7 @@ def hash_of(text: str) -> int:
 
 
 class Lossy:
-    """An endpoint in front of the real one that can be cut off."""
+    """Wraps the real endpoint, and drops all datagrams while `cut` is set."""
 
     def __init__(self, real: UdpEndpoint) -> None:
         self._real = real
@@ -187,7 +187,7 @@ class Node:
 
 
 def bind_both(host: str, port: int = 0) -> tuple[socket.socket, socket.socket]:
-    """A listening TCP socket and a UDP socket of the same number."""
+    """Return a listening TCP socket and a UDP socket bound to the same port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while True:
         tcp, udp = socket.socket(family, socket.SOCK_STREAM), socket.socket(family, socket.SOCK_DGRAM)
@@ -207,7 +207,7 @@ def bind_both(host: str, port: int = 0) -> tuple[socket.socket, socket.socket]:
 
 
 async def start_all(*nodes: Node) -> None:
-    """Start them, and wait until each believes all of them alive."""
+    """Start the nodes, and wait until each sees all of them as alive."""
     for node in nodes:
         await node.start()
     await until(lambda: all(list(node.states().values()) == [MemberState.ALIVE] * len(nodes) for node in nodes))

@@ -41,7 +41,7 @@ def test_one_wrong_bit_anywhere_is_refused(place: int) -> None:
     receiver, sender = seal(), seal(ONE)
     datagram = sender.wrap(b"hello")
     assert isinstance(receiver.open(changed(datagram, place)), Refusal)
-    assert receiver.open(datagram) == b"hello"  # the forgery has used up nothing
+    assert receiver.open(datagram) == b"hello"  # the forgery did not consume the sequence number
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_one_wrong_bit_anywhere_is_refused(place: int) -> None:
         (seal(ONE, secrets=()), seal(), Refusal.UNSIGNED),
         (seal(ONE), seal(secrets=()), Refusal.SIGNED),
         (seal(ONE, secrets=(OTHER,)), seal(), Refusal.FORGED),
-        (seal(ONE, secrets=(OTHER, SECRET)), seal(), Refusal.FORGED),  # the first one signs
+        (seal(ONE, secrets=(OTHER, SECRET)), seal(), Refusal.FORGED),  # the first secret is used for signing
     ],
 )
 def test_who_may_not(sender: PacketAuthenticator, receiver: PacketAuthenticator, refusal: Refusal) -> None:
@@ -75,7 +75,7 @@ def test_any_bytes_are_refused(data: bytes) -> None:
 
 
 def test_during_a_rotation_nobody_is_refused() -> None:
-    """Old, then (old, new), then (new, old), then new: any two neighbouring steps understand each other."""
+    """Secrets rotate as old, (old, new), (new, old), new. Nodes at adjacent steps accept each other's datagrams."""
     steps = [(SECRET,), (SECRET, OTHER), (OTHER, SECRET), (OTHER,)]
     for one, two in itertools.pairwise(steps):
         for sends, receives in ((one, two), (two, one)):
@@ -99,7 +99,7 @@ def test_a_datagram_is_opened_once() -> None:
     sender, receiver = seal(ONE), seal()
     first, second = sender.wrap(b"1"), sender.wrap(b"2")
     assert receiver.open(second) == b"2"
-    assert receiver.open(first) == b"1"  # late, but new
+    assert receiver.open(first) == b"1"  # reordered, but not a replay
     for old in (first, second):
         assert receiver.open(old) is Refusal.REPLAYED
 
@@ -130,7 +130,7 @@ def test_a_restarted_sender_counts_from_scratch_and_its_old_datagrams_are_gone()
 
 
 def test_a_jump_to_the_highest_number_costs_no_memory() -> None:
-    """A shift by what the sender says would be an integer of 2^61 bytes."""
+    """Shifting the replay window by the sender's counter would allocate an integer of 2^61 bytes."""
     sender, receiver = seal(ONE), seal()
     assert receiver.open(sender.wrap(b"x")) == b"x"
     sender._counter = COUNTER_MAX - 1
@@ -184,13 +184,13 @@ def test_senders_are_bounded_and_the_forgotten_make_room() -> None:
         assert receiver.open(seal(f"{number:032x}").wrap(b"x")) == b"x"
     assert receiver.open(seal(THREE).wrap(b"x")) is Refusal.STRANGERS
     receiver.hear([(bytes.fromhex(THREE), 1, 1)])
-    assert len(receiver.seen()) == 3  # with its own
+    assert len(receiver.seen()) == 3  # includes the receiver's own entry
     receiver.forget(f"{0:032x}")
     assert receiver.open(seal(THREE).wrap(b"x")) == b"x"
 
 
 def test_without_a_secret_no_numbers_are_kept() -> None:
-    """Else anybody could use up a member's numbers in its name."""
+    """Otherwise an attacker could spoof a member and exhaust its sequence numbers."""
     receiver, sender = seal(secrets=()), seal(ONE, secrets=())
     datagram = sender.wrap(b"x")
     assert receiver.open(datagram) == receiver.open(datagram) == b"x"

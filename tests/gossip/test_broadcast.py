@@ -1,6 +1,6 @@
-"""The broadcast queue: the least sent update goes first, a newer one replaces an older, and each is retired.
+"""The broadcast queue sends the least-sent update first, replaces superseded updates, and retires each one.
 
-Method: examples, then random operations against a plain list as oracle.
+Tested with examples, then with random operations against a plain list as the oracle.
 """
 
 from __future__ import annotations

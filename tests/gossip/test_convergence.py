@@ -47,7 +47,7 @@ def test_changes_spread_despite_packet_loss():
 
 
 def false_deaths(settings):
-    """Of healthy members, and of all, while 8 of 50 are paused again and again."""
+    """Count false deaths, of healthy members and of all members, while 8 of 50 are paused repeatedly."""
     world = World(seed=1, settings=settings)
     world.found(50)
     world.run(WARM_SECONDS)

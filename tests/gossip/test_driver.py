@@ -44,7 +44,7 @@ async def cluster(count: int = 3, **options: object) -> AsyncIterator[list[Node]
 
 
 def reported(node: Node, name: str) -> list[MemberState]:
-    """Which states of the member the node was notified of."""
+    """Return the states of the named member that were reported to the node."""
     return [event.new.state for event in node.events if isinstance(event, MemberChanged) and event.new.name == name]
 
 
@@ -68,7 +68,7 @@ async def test_a_crash_is_suspected_and_then_reported() -> None:
 
 
 async def test_a_timer_that_is_due_at_once_is_compared_with_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time may pass between the asking and the setting; uvloop's handle of what is due by then can't tell when."""
+    """A timer can be overdue by the time it is set, and uvloop's handle for such a timer has no `when`."""
     async with cluster(1) as (one,):
         assert one.driver._timer is not None
         one.driver._timer.cancel()
@@ -83,7 +83,7 @@ async def test_a_timer_that_is_due_at_once_is_compared_with_the_next(monkeypatch
 
 
 async def test_who_is_cut_off_for_a_while_refutes() -> None:
-    """Its datagrams are lost for as long as it takes to be suspected; TCP, which would save it, too."""
+    """The node is cut off until it is suspected. TCP is blocked too, or the fallback probe would succeed."""
     async with cluster() as (one, two, three):
         for node in (one, two):
             node.driver._push_pull._open = False
@@ -95,12 +95,12 @@ async def test_who_is_cut_off_for_a_while_refutes() -> None:
         assert DEAD not in reported(one, "n3") + reported(two, "n3")
         member = one.driver.member(three.id)
         assert member is not None
-        assert member.incarnation > 1_000_000  # it has refuted
+        assert member.incarnation > 1_000_000  # raised by the refutation
 
 
 @pytest.mark.medium
 async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
-    """A firewall that lets no UDP through: nobody is suspected, however long that lasts."""
+    """A firewall that blocks all UDP causes no suspicion, however long it lasts."""
     async with cluster(settings=TIME_FOR_TCP) as (one, two, three):
         three.endpoint.cut = True
         saved = one.driver._swim.counters, two.driver._swim.counters
@@ -149,7 +149,7 @@ async def test_a_restarted_node_is_another_incarnation_and_old_datagrams_of_it_a
 
 
 async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
-    """The numbers come with the state of the first push-pull, before which nothing recorded is worth anything."""
+    """The first push-pull carries the sequence numbers. Datagrams recorded before it are then rejected."""
     async with cluster(secrets=(SECRET,)) as (one, two, three):
         await until(lambda: two.id in numbers_seen(one))
         seen = numbers_seen(one)[two.id]
@@ -173,7 +173,7 @@ async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
 
 
 def numbers_seen(node: Node) -> dict[str, tuple[int, int]]:
-    """(boots, counter) of the newest datagram that it knows of, by sender."""
+    """Return (boots, counter) of the newest datagram known to the node, by sender."""
     return {sender.hex(): (boots, counter) for sender, boots, counter in node.driver._authenticator.seen()}
 
 
@@ -225,7 +225,7 @@ async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pyte
 
 
 async def test_two_nodes_of_one_name_that_others_know_are_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Neither speaks to the other; a third one knows both."""
+    """The two nodes never contact each other, but a third node knows both."""
     third = Node("n3")
     one = Node("n1", seeds=[third.address])
     namesake = Node("n1", node=IDS["n4"], seeds=[third.address])
@@ -253,14 +253,14 @@ async def test_payload_travels_by_datagrams_and_by_push_pull() -> None:
     async with cluster() as nodes:
         nodes[0].parcels.add("reported")
         nodes[0].driver.wake()
-        # Without its own retransmissions, what gets lost comes with the comparisons.
+        # This item is never broadcast, as if it were lost, so only a payload sync can deliver it.
         nodes[1].parcels.held.add("compared")
         await until(lambda: all(node.parcels.held == {"reported", "compared"} for node in nodes))
 
 
 @pytest.mark.medium
 async def test_the_cluster_heals_when_each_was_alone() -> None:
-    """Nobody can reach anybody until all are dead to each other; then seeds and the dead are asked again."""
+    """Isolate every node until it considers the others dead. It recovers by retrying seeds and dead members."""
     async with cluster() as nodes:
         for node in nodes:
             node.endpoint.cut = True
@@ -279,7 +279,7 @@ async def test_who_is_removed_permanently_has_left_and_stays_so() -> None:
         await until(lambda: two.state("n3") in (SUSPECT, DEAD))
         one.driver.declare_left(three.id)
         await until(lambda: one.state("n3") == two.state("n3") == LEFT)
-        await asyncio.sleep(3 * FAST.push_pull_seconds)  # nobody is notified otherwise
+        await asyncio.sleep(3 * FAST.push_pull_seconds)  # later push-pulls must not revert the state
         assert one.state("n3") == two.state("n3") == LEFT
 
 
@@ -313,7 +313,7 @@ def truncated(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
 
 
 def forged(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
-    """As from a member, with a high number and a signature that nobody made: what costs most to refuse."""
+    """Datagrams with a member's id, a high sequence number and an invalid signature: the most costly to reject."""
     sender = PacketAuthenticator(cluster=CLUSTER, node=IDS["n2"], boots=1_000, secrets=(b"guess",))
     while True:
         yield sender.wrap(rng.choice(real)[38:-32])
@@ -335,10 +335,12 @@ KINDS: dict[str, Callable[[random.Random, list[bytes]], Iterator[bytes]]] = {
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
-    """4,000 packets in about half a second beside the members' own. What one costs is measured without the kernel's
-    part: see docs/gossip.md."""
+    """Send 4,000 packets in about half a second, on top of the members' own traffic.
+
+    See docs/gossip.md for the cost per packet, which excludes kernel time.
+    """
     async with cluster(secrets=(SECRET,)) as (one, two, three):
-        await asyncio.sleep(3 * FAST.probe_seconds)  # something to record
+        await asyncio.sleep(3 * FAST.probe_seconds)  # capture some real traffic
         real = [datagram for address, datagram in two.endpoint.sent if address == one.address]
         believed = [node.driver._swim.me for node in (one, two, three)]
         flood = KINDS[kind](random.Random(1), real)
@@ -402,7 +404,7 @@ async def test_numbers_are_shown_as_metrics() -> None:
         await until(lambda: metrics.gauge("kvstore_gossip_bytes")["received"] > 0)
         joiner = Metrics(node="n2", process=False)
         two.driver.add_gauges(joiner)
-        await until(lambda: joiner.gauge("kvstore_gossip_events")["push_pulls"] > 0)  # it joined with one
+        await until(lambda: joiner.gauge("kvstore_gossip_events")["push_pulls"] > 0)  # joining took a push-pull
         assert metrics.gauge("kvstore_gossip_health") == {"score": 0}
         assert metrics.gauge("kvstore_gossip_send_errors") == {}
 
@@ -438,7 +440,7 @@ async def test_send_errors_are_counted_and_never_raised() -> None:
     endpoint = UdpEndpoint(bound)
     endpoint.send("255.255.255.255:9", b"x")  # without SO_BROADCAST: EACCES
     endpoint.send("127.0.0.1:9", b"x" * 70_000)
-    endpoint.send("[::1]:9", b"x")  # cannot be said to an IPv4 socket, nor looked up for one
+    endpoint.send("[::1]:9", b"x")  # an IPv4 socket can neither use nor resolve this address
     endpoint.send("no port", b"x")
     await until(lambda: endpoint.errors.get("unresolved", 0) == 2)
     assert endpoint.errors == {"eacces": 1, "emsgsize": 1, "unresolved": 2}
@@ -477,7 +479,7 @@ async def test_names_are_looked_up_once_and_what_waits_is_sent_then(monkeypatch:
     assert endpoint.errors == {"unresolved": WAITING_MAX}
     monkeypatch.setattr("kvstore.gossip.resolver.NAME_SECONDS", 0.0)
     endpoint._resolver._remember(f"somewhere:{port}", ("127.0.0.1", port), loop.time() - 1)
-    endpoint.send(f"somewhere:{port}", b"by the old answer")  # while the name is looked up again
+    endpoint.send(f"somewhere:{port}", b"by the old answer")  # uses the expired entry during the new lookup
     assert await heard.get() == b"by the old answer"
     assert len(lookups) == 3
     for number in range(NAMES_MAX + 10):

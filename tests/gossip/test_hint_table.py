@@ -1,7 +1,7 @@
-"""Which hints stand: the newest ones, whatever came before, between or after them, and never two for one key.
+"""The hint table keeps the newest hints in any delivery order, and never holds two for one key.
 
-Method: made-up histories of a keyspace, delivered in any order, with gaps and repetitions, against what is true at
-their end; then hints without sense, against the invariants; a few cases by name.
+Generated keyspace histories are delivered shuffled, with gaps and duplicates, and compared with their final state.
+Arbitrary hints are then checked against the invariants, followed by a few specific cases.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def check_invariants(table: HintTable[Hint]) -> None:
 
 
 def tell(rng: random.Random, history: History) -> list[Hint]:
-    """A part of what was announced, some twice, in any order; the newest are among it."""
+    """A shuffled subset of the announced hints, with duplicates. It includes the newest ones."""
     share = rng.random()
     reported = [one for one in history.reported if rng.random() < share] + history.newest()
     reported += rng.sample(reported, rng.randint(0, len(reported)))
@@ -70,7 +70,7 @@ def test_true_histories_end_in_the_truth_in_any_order(seed: int) -> None:
 
 
 def test_the_generator_makes_every_kind_of_history() -> None:
-    """The test above is worth what the histories are worth."""
+    """The test above is only meaningful if the histories are varied."""
     rng = random.Random(3)
     history = History(rng)
     for _ in range(400):
@@ -112,7 +112,7 @@ def test_hints_without_sense_keep_the_invariants(reported: list[Hint]) -> None:
 
 @given(hints)
 def test_two_tables_that_exchange_their_contents_come_to_agree(reported: list[Hint]) -> None:
-    """Even where hints have no sense, so that which of them a table drops on the way depends on their order."""
+    """This holds even for inconsistent hints, where the order of arrival decides which ones a table drops."""
     one, other = HintTable(overrides), HintTable(overrides)
     for number, hint in enumerate(reported):
         (one if number % 2 else other).merge(hint)
@@ -159,7 +159,7 @@ def test_a_merged_neighbour_never_comes_back() -> None:
 
 
 def test_a_shard_whose_ranges_do_not_touch_is_held_once() -> None:
-    """By a merge and a split a shard can leave the place where an old hint saw it."""
+    """A merge followed by a split can move a shard entirely out of the range in an old hint."""
     for first, second in ((b"a", b"m"), (b"m", b"a")):
         table = HintTable(overrides)
         table.merge(shard(first, first + b"z", version=1))

@@ -1,7 +1,7 @@
-"""Leader hints in whole clusters on virtual time: how soon everybody knows a new leader, and what it costs.
+"""How fast leader hints spread through a cluster, and at what cost, in virtual time.
 
-Method: the simulated network of the gossip cores, each with hints of its own. Bounds are some times what was seen, so
-that only a change for the worse in kind fails.
+Each core on the simulated network has its own hint table. The bounds are several times the observed values, so that
+only a major regression fails.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class HintWorld(World):
     def __init__(self, *, seed: int, count: int, shards: int, network: Network | None = None) -> None:
         super().__init__(seed=seed, network=network)
         self.hints: dict[str, LeaderHints] = {}
-        self.led: dict[str, dict[int, Hint]] = {}  # by node, by shard: what is true
+        self.led: dict[str, dict[int, Hint]] = {}  # ground truth, by node and shard
         self.shards = even_shards(shards, version=1)
         nodes = self.found(count)
         for number, shard in enumerate(self.shards):
@@ -55,12 +55,12 @@ class HintWorld(World):
         return sorted((hint for led in self.led.values() for hint in led.values()), key=lambda hint: hint.start)
 
     def ignorant(self) -> list[str]:
-        """Nodes that run and do not know all leaders."""
+        """Return the running nodes whose hint tables are incomplete or stale."""
         truth = self.truth()
         return [node.name for node in self.nodes if node.runs and self.hints[node.node].table() != truth]
 
     def agree(self, seconds_max: float) -> float:
-        """How long it took."""
+        """Run until all hint tables are correct, and return the time taken."""
         began = self.now
         assert self.run_until(lambda: not self.ignorant(), seconds_max=seconds_max, step=0.1), self.ignorant()
         return self.now - began
@@ -69,7 +69,7 @@ class HintWorld(World):
         return sum(node.swim.counters.packets_sent for node in self.nodes)
 
     def _exchange(self, one: SimNode, other: SimNode) -> bool:
-        """As the driver does it: members, then what each lacks."""
+        """Mimic the driver's push-pull: exchange members, then the hints that each side lacks."""
         if not super()._exchange(one, other):
             return False
         here, there = self.hints[one.node], self.hints[other.node]
@@ -101,7 +101,7 @@ def test_one_election_is_known_to_all_within_a_second() -> None:
 
 
 def test_what_is_known_costs_nothing() -> None:
-    """Probes carry digests; nothing else is sent on account of hints that all have."""
+    """Probes carry digests, so hints that every node has cause no extra packets."""
     bare = World(seed=3)
     bare.found(10)
     bare.run(20.0)
@@ -116,7 +116,7 @@ def test_what_is_known_costs_nothing() -> None:
 
 
 def test_a_node_with_a_thousand_leaderships_dies() -> None:
-    """The others lead its shards a moment later, all at once. Nine in ten are known after 4 s, all after 8."""
+    """The survivors soon take over all its shards at once. 90% of the hints spread within 4 s, and all within 8 s."""
     world = settled(seed=5, count=5, shards=2_000, loss=0.05)
     dead, *others = world.nodes
     world.crash(dead)
@@ -160,7 +160,7 @@ def test_a_node_that_joins_receives_everything_at_once() -> None:
 
 
 def test_a_restarted_node_does_not_claim_what_it_led() -> None:
-    """Others still tell that it leads; it holds that, passes it on to nobody, and hears of its successor."""
+    """Peers still report it as leader. It stores those hints without forwarding them, and learns its successors."""
     world = settled(seed=11, count=5, shards=50)
     node = world.nodes[0]
     world.crash(node)

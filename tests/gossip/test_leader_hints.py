@@ -1,7 +1,6 @@
-"""Leader hints as gossip's payload: what is queued, what is sent and how often, and how two nodes that differ
-come to agree within a bounded number of packets.
+"""Leader hints as a gossip payload: queueing, retransmission, and convergence in a bounded number of packets.
 
-Method: two or three of them that hand each other items as the core would; the packets' bytes are counted.
+Two or three instances exchange items as the core would, and the tests count the packets' bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from tests.gossip.datagrams import shard
 from tests.gossip.histories import History, Shard, even_shards, node_bytes
 
 ROOM = room(encode_body(Gossip()), PAYLOAD_BYTES_MAX)
-"""What one packet has for items."""
+"""Bytes available for items in one packet."""
 
 
 def hints_of(number: int, *, queue_max: int = QUEUE_MAX, hints_max: int = 65_536) -> LeaderHints:
@@ -37,7 +36,7 @@ def raw(shards: Sequence[Shard]) -> list[Raw]:
 
 
 def filled(number: int, shards: Sequence[Shard]) -> LeaderHints:
-    """Of a node that has heard all this long ago."""
+    """Return a node's hints with these shards already received and the broadcast queue drained."""
     hints = hints_of(number)
     hints.receive(raw(shards), 0.0)
     while hints.pending:
@@ -49,7 +48,7 @@ def reported(hints: LeaderHints, bytes_max: int = ROOM, members: int = 3) -> lis
     return [msgspec.msgpack.decode(item, type=Hint) for item in hints.take(bytes_max, members=members)]
 
 
-# -- what is passed on
+# -- what is forwarded
 
 
 def test_a_hint_fits_an_empty_packet() -> None:
@@ -289,7 +288,7 @@ def test_malformed_digests_are_answered_with_nothing() -> None:
 
 
 def answer(one: LeaderHints, other: LeaderHints, *, packets_max: int = 8) -> int:
-    """`one` is asked by `other`; the packets that it took. No packet is too long."""
+    """Let `one` answer a sync request from `other`. Check the packets' sizes and return their number."""
     packets = one.differing(other.buckets(), bytes_max=ROOM, packets_max=packets_max)
     assert len(packets) <= packets_max
     for items in packets:
@@ -300,7 +299,7 @@ def answer(one: LeaderHints, other: LeaderHints, *, packets_max: int = 8) -> int
 
 
 def agree(one: LeaderHints, other: LeaderHints) -> tuple[int, int]:
-    """Compare, as probes do each second, until both hold the same; (comparisons, packets)."""
+    """Sync until both hold the same hints, as probes do each second. Return (rounds, packets)."""
     rounds = packets = 0
     while one.digest() != other.digest():
         packets += answer(one, other) + answer(other, one)
@@ -311,7 +310,7 @@ def agree(one: LeaderHints, other: LeaderHints) -> tuple[int, int]:
 
 
 def changed(shards: list[Shard], numbers: Sequence[int]) -> list[Shard]:
-    """After an election in each of these."""
+    """Return the shards after an election in each of the given ones."""
     after = list(shards)
     for number in numbers:
         old = shards[number]
@@ -328,7 +327,7 @@ def test_one_lost_hint_of_thousands_is_found_with_the_first_answer() -> None:
 
 
 def test_an_old_difference_is_found_in_turn() -> None:
-    """One hint was lost long ago; since then everything else has changed."""
+    """One hint was lost long ago, and every other hint has changed since."""
     shards = even_shards(5_000)
     after = changed(shards, range(5_000))
     one, other = filled(1, after), filled(2, [*after[:77], shards[77], *after[78:]])

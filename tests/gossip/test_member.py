@@ -1,6 +1,6 @@
-"""The merge is a join, and records that cannot be sent are refused where they are made.
+"""The merge is a join, and records that cannot be sent are rejected on construction.
 
-Method: properties by hypothesis over few nodes' updates, so that ranks often collide; a table of bad records.
+Hypothesis generates updates for only a few nodes, so that ranks often collide. Invalid records come from a table.
 """
 
 from __future__ import annotations

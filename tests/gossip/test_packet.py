@@ -1,6 +1,6 @@
-"""The bytes of packets: every kind goes there and back, and nothing else gets in.
+"""Packet encoding: every kind survives a round trip, and any other input is rejected.
 
-Method: round trips, one golden packet, and random or damaged bytes by hypothesis.
+Tested with round trips, one golden packet, and random or corrupted bytes from Hypothesis.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def test_there_and_back(body: Body) -> None:
 
 
 def test_golden_bytes() -> None:
-    """Other versions of the program read exactly this: a change of it is a new PACKET_VERSION."""
+    """Other releases parse exactly these bytes, so any change requires a new PACKET_VERSION."""
     body = Ping(7, raw_id(1), raw_id(2), 5, 6)
     payload = packet_of(member(3, 9, SUSPECT, labels={"z": "a"}), body=body, accuser=4)
     assert payload.hex() == (
@@ -80,17 +80,17 @@ def test_room_is_what_is_left() -> None:
         (b"\x94\x02 whatever comes then", "version"),
         (b"\x94\x01\x91\x05\x90", "malformed"),  # no payload
         (b"\x94\x01\x91\x05\x90\x90more", "malformed"),
-        (b"\x94\x01\x91\x09\x90\x90", "malformed"),  # no such kind
-        (b"\x94\x01\x91\x05\xdd\xff\xff\xff\xff\x90", "malformed"),  # a list of four thousand million
+        (b"\x94\x01\x91\x09\x90\x90", "malformed"),  # unknown packet kind
+        (b"\x94\x01\x91\x05\xdd\xff\xff\xff\xff\x90", "malformed"),  # claims a list of 2^32 - 1 items
         (b"\x94\x01\x91\x05\x90\x91" + b"\x91" * 1_300, "malformed"),  # deep
-        (b"\x94\x01\x91\x05\x90\x91\xc1", "malformed"),  # no such type
+        (b"\x94\x01\x91\x05\x90\x91\xc1", "malformed"),  # invalid MessagePack type
         (encode(packet.encode_body(Sync(raw_id(1), b"b" * (BUCKETS_BYTES_MAX + 1))), [], []), "malformed"),
         (encode(packet.encode_body(Nack(7, b"short")), [], []), "malformed"),
         (encode(packet.encode_body(Nack(-1, raw_id(1))), [], []), "malformed"),
         (packet_of(member(3, 2**53)), "malformed"),
         (packet_of(member(3, name="n" * 65)), "malformed"),
         (packet_of(member(3, name="n3")).replace(b"\xa2n3", b"\xa2\xff\xfe"), "malformed"),  # not UTF-8
-        (packet_of(member(3)).replace(b":7001\x05\x00", b":7001\x05\x07"), "malformed"),  # no such state
+        (packet_of(member(3)).replace(b":7001\x05\x00", b":7001\x05\x07"), "malformed"),  # unknown member state
     ],
 )
 def test_bad_packets_have_a_reason(payload: bytes, reason: str) -> None:

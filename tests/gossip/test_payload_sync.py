@@ -1,6 +1,6 @@
-"""When payloads differ, the nodes compare: not too often, and with an answer that is bounded.
+"""Nodes with different payload digests sync at a limited rate, with responses of bounded size.
 
-Method: one core with a crate that says what it was asked.
+The tests use one core and a fake payload that records its calls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ ITEM = Raw(b"\x01")
 
 
 def syncs(core: Core, digest: int, sender: int = 1) -> int:
-    """How many comparisons a ping with the digest begins."""
+    """Return the number of syncs that a ping with this digest triggers."""
     core.hear(body=core.ping(sender, digest=digest))
     return len(bodies(core.sent(), Sync))
 
@@ -44,7 +44,7 @@ def test_an_ack_to_a_probe_does_so_too(waited_for: bool, digest: int, begins: in
 def test_while_items_are_sent_differences_are_expected() -> None:
     core = Core(member(1), piggyback=Crate(digest_value=5))
     assert syncs(core, 6) == 1
-    core.piggyback.waiting = [Raw(b"\xda" + bytes(5_000))]  # never fits, so it waits for ever
+    core.piggyback.waiting = [Raw(b"\xda" + bytes(5_000))]  # too large for any packet, so it stays queued
     core.advance(2.0)
     assert syncs(core, 6) == 0
     core.advance(4.0)

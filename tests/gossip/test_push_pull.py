@@ -51,7 +51,7 @@ async def dialed(node: Node, identity: Identity = IDENTITY) -> AsyncIterator[Dia
 
 @contextmanager
 def silent() -> Iterator[str]:
-    """The address of a process that does not run: the kernel takes connections, and nobody greets."""
+    """Yield an address that acts like a paused process: the kernel accepts connections, but no hello follows."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
@@ -74,7 +74,7 @@ async def test_members_numbers_and_payload_go_both_ways() -> None:
     two.parcels.held.add("b")
     assert await one.driver._push_pull.exchange(two.address, node=two.id)
     assert len(one.parcels.held) == 21
-    await until(lambda: two.parcels.held == one.parcels.held)  # the listener gets the last message
+    await until(lambda: two.parcels.held == one.parcels.held)  # the listener merges the last message asynchronously
     assert set(two.states()) == set(one.states()) == {"n1", "n2", "n3"}
     assert {node.hex() for node, *_ in two.driver._authenticator.seen()} >= {one.id, two.id}
     await stop_all(one, two)
@@ -100,7 +100,7 @@ async def test_a_probe_over_tcp_proves_who_is_there() -> None:
         await node.start()
     ask = one.driver._push_pull.answers
     assert await ask(two.address, node=two.id, seconds_max=5)
-    assert not await ask(two.address, node=IDS["n3"], seconds_max=5)  # somebody else is there
+    assert not await ask(two.address, node=IDS["n3"], seconds_max=5)  # a different node has that address
     await two.stop()
     assert not await ask(two.address, node=two.id, seconds_max=5)
     await one.stop()
@@ -197,7 +197,7 @@ async def test_exchanges_at_once_are_bounded_and_keep_no_probe_out(monkeypatch: 
         await two.start()
         async with dialed(one) as first:
             await first.websocket.send_bytes(encoded)
-            await first.websocket.receive_bytes()  # its turn has come, and it does not go on
+            await first.websocket.receive_bytes()  # this exchange now holds the slot, and stalls
             async with dialed(one) as second:
                 await second.websocket.send_bytes(encoded)
                 assert await fault_of_close(second.websocket) is Fault.BUSY

@@ -1,6 +1,6 @@
-"""Whose turn it is, and who is drawn: each once a round, whoever comes and goes meanwhile; each with the same chance.
+"""The roster probes each member once per round despite joins and removals, and samples members uniformly.
 
-Method: seeded rosters; who was probed in the round is kept beside them.
+The tests use seeded rosters, and track separately which members were probed in the round.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def roster_of(count: int, seed: int) -> Roster:
     roster = Roster(random.Random(seed))
     for number in range(count):
         roster.put(member(number), 0.0)
-    for _ in range(count):  # the first order is shuffled at the end of its round
+    for _ in range(count):  # the order is first shuffled when the first round ends
         roster.next_to_probe()
     return roster
 
@@ -38,7 +38,7 @@ def test_nobody_is_probed_twice_or_left_out_when_others_come_and_go(seed: int) -
     roster.remove(gone)
     expected = {node_id(n) for n in range(12)} - set(early) - {gone}
     late = [probed(roster) for _ in range(len(expected))]
-    if node_id(50) in late:  # its place was before the end of the round
+    if node_id(50) in late:  # the new member was inserted into the current round
         late.append(probed(roster))
     assert Counter(late) - Counter([node_id(50)]) == Counter(expected)
 

@@ -1,6 +1,6 @@
-"""How long a suspect has, by formula and by accusers.
+"""The suspicion timeout as a function of confirmations.
 
-Method: a table (the first rows are the formula of Lifeguard 4.2 worked out by hand), then one suspicion step by step.
+Tested with a table, whose first rows evaluate the formula in Lifeguard 4.2, then with one suspicion step by step.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tests.gossip.cores import node_id
     ("confirmations", "expected", "seconds"),
     [
         (0, 3, 30.0),
-        (1, 3, 16.0),  # log 2 / log 4 = half of the way
+        (1, 3, 16.0),  # log 2 / log 4: halfway from the maximum to the minimum
         (2, 3, 7.8),
         (3, 3, 2.0),
         (4, 3, 2.0),
         (0, 1, 30.0),
         (1, 1, 2.0),
-        (0, 0, 2.0),  # nobody could confirm
+        (0, 0, 2.0),  # no other member could confirm
     ],
 )
 def test_seconds_fall_with_the_logarithm(confirmations: int, expected: int, seconds: float) -> None:

@@ -1,6 +1,6 @@
-"""Suspicion, death, refutation, leave, forgetting, names, and the bounds of memory.
+"""Suspicion, death, refutation, leaving, expiry of members, names, and memory bounds.
 
-Method: one core, updates by hand, times from the settings.
+The tests feed hand-written updates to one core, and derive timings from the settings.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ OTHERS = [member(number) for number in range(1, 10)]
 
 
 def dies_after(core: Core, number: int, seconds_max: float = 100.0) -> float:
-    """Seconds until it is declared dead; the others answer all probes."""
+    """Return the seconds until the suspected member is declared dead."""
     began = core.now
     while core.state(number) is SUSPECT and core.now < began + seconds_max:
         core.advance(max(0.0, core.swim.next_at() - core.now))
@@ -45,7 +45,7 @@ def dies_after(core: Core, number: int, seconds_max: float = 100.0) -> float:
 @pytest.mark.parametrize(("accusers", "seconds"), [([2], 24.0), ([2, 2, 2], 24.0), ([2, 3], 11.4), ([2, 3, 4, 5], 4.0)])
 def test_confirmations_shorten_the_time(accusers: list[int], seconds: float) -> None:
     core = Core(*OTHERS, probe_seconds=1.0)
-    core.swim.leave(core.now)  # its own probes would confirm, too
+    core.swim.leave(core.now)  # stop probing: its own failed probes would count as confirmations
     for accuser in accusers:
         core.hear(member(1, 5, SUSPECT), accuser=accuser, source=accuser)
     assert dies_after(core, 1) == pytest.approx(seconds, abs=0.1)
@@ -189,7 +189,7 @@ def test_those_gone_are_forgotten_in_time(state: int) -> None:
 
 
 def test_nodes_do_not_remind_each_other_of_the_forgotten() -> None:
-    """Who was gone when first heard of is kept as such, and passed on to nobody."""
+    """A member first seen as dead or left is recorded in that state, but is not gossiped."""
     core = Core(*OTHERS)
     core.hear(member(20, 5, DEAD))
     core.swim.pull_state([member(21, 5, LEFT)], core.now)

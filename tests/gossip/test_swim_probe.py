@@ -1,6 +1,6 @@
-"""How a probe goes, step by step, and what its outcome says about whom.
+"""The steps of a probe, and how its outcome affects the target's state and local health.
 
-Method: one core, packets by hand, times from the settings.
+The tests feed hand-written packets to one core, and derive timings from the settings.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tests.gossip.cores import ALIVE, DEAD, LEFT, SUSPECT, Core, Sent, bodies, m
 
 
 def probed(core: Core) -> Sent:
-    """The next probe of the core, just begun."""
+    """Advance to the start of the core's next probe, and return its ping."""
     sent: list[Sent] = []
     while not (pings := bodies(sent, Ping)):
         sent = core.advance(max(0.0, core.swim.next_at() - core.now))
@@ -69,9 +69,9 @@ def test_relays_that_say_no_clear_this_node(nacks: int) -> None:
     assert len(requests) == 3
     for request in requests[:nacks]:
         number = int(request.address.split(".")[3].split(":")[0])
-        for _ in range(2):  # a packet may come twice
+        for _ in range(2):  # packets may be duplicated
             core.hear(body=Nack(ping.body.ticket, raw_id(number)), source=number)
-    core.hear(body=Nack(ping.body.ticket, raw_id(99)), source=99)  # was not asked
+    core.hear(body=Nack(ping.body.ticket, raw_id(99)), source=99)  # not one of the relays
     core.advance(0.5)
     assert core.state(target_of(ping)) is SUSPECT
     assert core.swim.health == 3 - nacks
@@ -167,7 +167,7 @@ def test_a_failure_does_not_accuse_who_refuted_meanwhile() -> None:
 
 def test_poor_health_gives_more_time() -> None:
     core = Core(member(1))
-    core.hear(member(0, 5, SUSPECT))  # refuted: health 1
+    core.hear(member(0, 5, SUSPECT))  # the refutation raises the health score to 1
     ping = probed(core)
     core.hear(body=core.ack(ping.body))
     assert core.swim.health == 0
@@ -186,7 +186,7 @@ def test_poor_health_gives_more_time() -> None:
 
 
 def test_the_round_takes_each_member_once_and_newcomers_soon() -> None:
-    """Round robin (SWIM 4.3): between two probes of one member lie at most 2 n - 1 periods."""
+    """Round robin (SWIM 4.3): two probes of one member are at most 2n - 1 periods apart."""
     core = Core(*(member(number) for number in range(1, 11)))
     order = []
     for turn in range(30):
@@ -212,16 +212,16 @@ def test_those_gone_are_not_probed(state: int) -> None:
 
 
 def test_a_suspect_is_notified_by_its_probe() -> None:
-    """Lifeguard's buddy system: the suspicion is in the very packet that the suspect has to answer."""
+    """Lifeguard's buddy system: the ping sent to a suspect carries the suspicion."""
     core = Core(member(1))
     core.hear(member(1, 5, SUSPECT), accuser=2)
-    core.advance(0.7)  # all usual telling is over
+    core.advance(0.7)  # let the regular retransmissions finish
     ping = probed(core)
     assert [(news.node, news.state) for news in ping.news if news.node == raw_id(1)] == [(raw_id(1), SUSPECT)]
 
 
 def test_dead_members_are_notified_periodically() -> None:
-    """So that two halves find each other again when the network is whole."""
+    """This lets the two sides of a partition find each other after it heals."""
     core = Core(member(1), member(2), answered=True)
     core.hear(member(1, 5, DEAD), source=2)
     core.advance(40.0)
@@ -275,7 +275,7 @@ def test_relays_are_bounded_and_end() -> None:
 
 
 def test_who_slept_blames_nobody() -> None:
-    """A process that was stopped for 30 s: the answers to its probe wait in its socket, and so do refutations."""
+    """After a pause of 30 s, probe responses and refutations may still be waiting in the process's socket."""
     core = Core(member(1), member(2), member(3), member(4))
     core.hear(member(3, 5, SUSPECT), accuser=4)
     ping = probed(core)

@@ -1,6 +1,6 @@
-"""Whatever comes in, in whatever order: nothing raises, nothing grows, packets fit; the same updates end in one state.
+"""For any input in any order, the core raises no exception, bounds its memory and packet sizes, and converges.
 
-Method: hypothesis, on single cores without a network.
+Hypothesis drives individual cores, without a network.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def test_any_order_of_updates_ends_in_one_state(reported: list[tuple[Member, int
 @settings(deadline=None)
 @given(st.lists(updates, max_size=8), st.lists(updates, max_size=8))
 def test_who_compares_everything_agrees(left: list[Member], right: list[Member]) -> None:
-    """Push-pull in both directions, twice: a refutation that the first brings about travels by the second."""
+    """Push-pull runs twice in both directions, because the second round carries refutations caused by the first."""
     cores = [Core(seed=number) for number in (1, 2)]
     cores[1].swim.declare_left(node_id(0), cores[1].now)
     for core, heard in zip(cores, (left, right), strict=True):

@@ -1,6 +1,6 @@
-"""Whole clusters on virtual time: what a network and the processes on it may do, and what must hold in the end.
+"""Whole clusters converge after network and process faults, in virtual time.
 
-Method: seeded worlds (world.py); faults, then a whole network, then everybody must agree with what is.
+The tests inject faults into a seeded world (world.py), heal it, and check every node's view against the true state.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 class Record:
-    """What was believed of one node, in order, by whom."""
+    """Records each state change of `subject` that any node observes, in order."""
 
     def __init__(self, world: World, subject: SimNode) -> None:
         self.states: list[tuple[float, str, MemberState]] = []
@@ -94,7 +94,7 @@ def test_a_leave_is_no_death(loss: float) -> None:
 
 
 def test_who_is_suspected_wrongly_refutes() -> None:
-    """A node hears nothing for a while, then again: it is suspected, and says that it lives, in time."""
+    """A node that temporarily receives no packets is suspected, and refutes before it is declared dead."""
     world = settled(6, 20)
     victim = world.nodes[3]
     record = Record(world, victim)
@@ -125,7 +125,7 @@ def test_a_paused_process_comes_back_as_the_same_member() -> None:
 
 @pytest.mark.parametrize("down_seconds", [0.2, 20.0])
 def test_a_restarted_node_has_a_higher_incarnation(down_seconds: float) -> None:
-    """Also one that was back before anybody missed it."""
+    """This also holds if the node restarts before its failure is detected."""
     world = settled(8, 15)
     victim = world.nodes[3]
     world.crash(victim)
@@ -138,7 +138,7 @@ def test_a_restarted_node_has_a_higher_incarnation(down_seconds: float) -> None:
 @pytest.mark.parametrize("streams", [True, False])
 @pytest.mark.parametrize("seconds", [10.0, 90.0])
 def test_a_cut_network_heals(streams: bool, seconds: float) -> None:
-    """Also where push-pull does not get through, and where both halves have long given each other up."""
+    """This also holds without push-pull, and long after each side has declared the other dead."""
     world = settled(9, 16, Network(streams=streams))
     world.partition(world.nodes[:6], world.nodes[6:])
     world.run(seconds)
@@ -150,7 +150,7 @@ def test_a_cut_network_heals(streams: bool, seconds: float) -> None:
 
 
 def test_a_slow_node_harms_itself_at_most() -> None:
-    """It handles everything 0.8 s late, so it misses its own deadlines. Lifeguard: it doubts itself, not the others."""
+    """A node lags by 0.8 s and misses its deadlines. With Lifeguard it raises its health score and evicts no peer."""
     world = settled(10, 20)
     slow = world.nodes[3]
     slow.slow_seconds = 0.8
@@ -165,7 +165,7 @@ def test_a_slow_node_harms_itself_at_most() -> None:
 
 
 def test_who_is_deaf_accuses_few() -> None:
-    """It sends and hears nothing: without local health it would suspect somebody each second."""
+    """A node sends but receives nothing. Without the local health score it would suspect a member every second."""
     world = settled(11, 20)
     deaf = world.nodes[3]
     deaf.deaf = True
@@ -189,7 +189,7 @@ def test_a_new_node_at_an_old_address_is_another_member() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_swarm(seed: int) -> None:
-    """Faults of all kinds at random, then peace: everybody agrees."""
+    """After random faults of every kind stop, all nodes converge."""
     rng = random.Random(seed)
     network = Network(
         loss=rng.choice([0.0, 0.05, 0.2]),
@@ -226,7 +226,7 @@ def test_swarm(seed: int) -> None:
             world.leave(one)
         world.run(rng.uniform(0.1, 6.0))
     world.heal()
-    world.run(30.0)  # the last pause ends
+    world.run(30.0)  # let the last pause end
     for each in world.nodes:
         each.slow_seconds, each.deaf = 0.0, False
     agree(world, 150.0)
@@ -249,7 +249,7 @@ def busy_fingerprint(seed: int) -> str:
 
 
 def test_same_seed_same_transcript() -> None:
-    """Also where texts hash otherwise: nothing depends on the order of a set."""
+    """This also holds with another PYTHONHASHSEED: nothing depends on set iteration order."""
     here = busy_fingerprint(1)
     assert here == busy_fingerprint(1)
     assert here != busy_fingerprint(2)
@@ -263,8 +263,10 @@ def test_same_seed_same_transcript() -> None:
 
 @pytest.mark.parametrize("count", [5, 10, 40])
 def test_who_misses_news_hears_it_from_its_next_probe(count: int) -> None:
-    """An update is sent a few times only, and a fifth of the packets is lost: what somebody missed does not wait for
-    push-pull."""
+    """Missed updates are repaired without push-pull.
+
+    An update is sent only a few times, and 20% of the packets are lost.
+    """
     world = settled(20, count, Network(loss=0.2))
     for number in range(20):
         new = world.add(f"m{number}")
@@ -275,7 +277,7 @@ def test_who_misses_news_hears_it_from_its_next_probe(count: int) -> None:
 
 
 def test_traffic_does_not_grow_with_the_cluster() -> None:
-    """At rest each node sends one ping and one ack a second."""
+    """When idle, each node sends one ping and one ack per second."""
     rates = []
     for count in (10, 80):
         world = settled(13, count)

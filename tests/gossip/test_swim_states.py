@@ -1,7 +1,7 @@
 """Every update against every known state, and every kind of packet from a sender in every state.
 
-Method: tables made of the full product, each row on a core of its own; what is expected is written as the rule that the
-paper gives, not as the code computes it.
+The tables cover the full product, with a fresh core for each row. Expected results follow the rules in the paper, not
+the implementation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KNOWN_STATES = [None, *MemberState]
 
 
 def core_that_believes(state: MemberState | None, piggyback: Crate | None = None) -> Core:
-    """Of node 1, at incarnation 5. Node 2 lives, so that there is somebody to tell."""
+    """Return a core that has node 1 in `state` at incarnation 5. Node 2 is alive, as a gossip target."""
     core = Core(member(2), piggyback=piggyback, answered=True)
     if state is not None:
         core.hear(member(1, 4), source=2)
@@ -88,7 +88,7 @@ def test_who_leaves_stays_so(reported: MemberState, incarnation: int) -> None:
 @pytest.mark.parametrize("known_state", KNOWN_STATES, ids=str)
 def test_every_ping_is_answered_and_suspects_are_notified(known_state: MemberState | None) -> None:
     core = core_that_believes(known_state)
-    core.hear(member(3), source=2)  # news that waits
+    core.hear(member(3), source=2)  # queue an update
     core.sent()
     core.hear(body=core.ping(1), source=1)
     (answer,) = core.sent()
@@ -147,7 +147,7 @@ def test_what_nobody_waits_for_has_no_effect(known_state: MemberState | None, bo
 
 @pytest.mark.parametrize("known_state", KNOWN_STATES, ids=str)
 def test_a_ping_for_somebody_else_is_not_answered(known_state: MemberState | None) -> None:
-    """Another process has the address of one that is gone: that one must not seem to live."""
+    """A new process at a departed member's address must not make that member appear alive."""
     core = core_that_believes(known_state)
     core.hear(body=core.ping(1, 7), source=1)
     assert core.sent() == []

@@ -1,8 +1,8 @@
-"""Many gossip cores on one virtual clock, with a network that loses, delays, reorders, doubles and cuts.
+"""Many gossip cores on one virtual clock, with packet loss, delay, reordering, duplication and partitions.
 
-Invariant: everything follows from the seed. Nothing here reads a clock; no set is iterated.
-Invariant: a node is called at its own times only: when a packet reaches it and when its timer is due. While it is
-    paused neither happens; what reached it waits in a buffer of the size of a socket's.
+Invariant: a run depends only on the seed. Nothing here reads a real clock or iterates over a set.
+Invariant: a node is called only when a packet arrives or its timer is due. A paused node is not called, and its
+           packets wait in a buffer the size of a socket's.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Swim
 
 SOCKET_PACKETS_MAX = 256
-"""What a paused process's socket holds: 212,992 bytes (Linux's default), a small packet counting as ~800."""
+"""Packets buffered for a paused process: 212,992 bytes (the Linux default) at about 800 bytes per small packet."""
 
 
 class NoCargo:
-    """Gossip that carries members only."""
+    """An empty payload, so that gossip carries only member updates."""
 
     pending = 0
 
@@ -50,18 +50,18 @@ class NoCargo:
 
 @dataclass(kw_only=True)
 class Network:
-    """Seconds and chances. May be changed while the world runs."""
+    """Delays in seconds, and probabilities. They may be changed during a run."""
 
-    loss: float = 0.0  # of a datagram, each way
+    loss: float = 0.0  # per datagram, in each direction
     delay_min: float = 0.000_2
-    delay_max: float = 0.002  # drawn evenly, so packets overtake each other
+    delay_max: float = 0.002  # delays are uniformly distributed, which reorders packets
     doubled: float = 0.0
-    streams: bool = True  # whether TCP gets through where datagrams may (push-pull and probes)
+    streams: bool = True  # whether TCP (push-pull and probes) works between connected nodes
 
 
 @dataclass(eq=False)
 class SimNode:
-    """One process, and what the world knows about it."""
+    """A simulated process and its fault state."""
 
     name: str
     node: str
@@ -72,12 +72,12 @@ class SimNode:
     up: bool = True
     paused: bool = False
     leaving: bool = False
-    deaf: bool = False  # nothing reaches it
-    slow_seconds: float = 0.0  # it handles everything so much later
-    group: int = 0  # only nodes of one group reach each other
+    deaf: bool = False  # drops all incoming packets
+    slow_seconds: float = 0.0  # added processing delay
+    group: int = 0  # partition: only nodes in the same group can communicate
     wake_at: float = float("inf")
     buffer: list[tuple[str, bytes]] = field(default_factory=list)
-    generation: int = 0  # what was scheduled for an earlier process is void
+    generation: int = 0  # invalidates events scheduled before a crash
 
     @property
     def runs(self) -> bool:
@@ -88,7 +88,7 @@ Listener = Callable[[float, SimNode, Event], None]
 
 
 class World:
-    """Nodes, the network, and the one queue of what happens next."""
+    """The nodes, the network, and a single event queue."""
 
     def __init__(
         self,
@@ -109,15 +109,15 @@ class World:
         self.by_id: dict[str, SimNode] = {}
         self.listeners: list[Listener] = []
         self.lost = 0
-        self.push_pull_bytes = 0  # as MessagePack, both ways, without what TCP and HTTP add
+        self.push_pull_bytes = 0  # MessagePack bytes in both directions, excluding TCP and HTTP overhead
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
         self._hash = hashlib.blake2b() if transcript else None
 
-    # --- setting the scene
+    # --- setup
 
     def add(self, name: str, *, address: str | None = None, labels: dict[str, str] | None = None) -> SimNode:
-        """A process that knows nobody yet."""
+        """Add a node that knows no other members."""
         place = len(self.nodes)
         node = f"{self.rng.getrandbits(128):032x}"
         address = address or f"10.{place >> 16 & 255}.{place >> 8 & 255}.{place & 255}:7001"
@@ -131,7 +131,7 @@ class World:
         return each
 
     def found(self, count: int) -> list[SimNode]:
-        """So many nodes that know each other already."""
+        """Add `count` nodes that already know each other."""
         nodes = [self.add(f"n{place}") for place in range(count)]
         members = [each.swim.me for each in nodes]
         for each in nodes:
@@ -141,7 +141,10 @@ class World:
         return nodes
 
     def join(self, node: SimNode, *seeds: SimNode) -> None:
-        """As the driver does it: one seed each second, until each has answered or is known; any while nobody lives."""
+        """Mimic the driver: try one seed per second until each has answered or is known.
+
+        While the node knows no live peer, it retries all seeds.
+        """
         generation = node.generation
         answered: list[SimNode] = []
 
@@ -167,7 +170,7 @@ class World:
         node.buffer.clear()
 
     def restart(self, node: SimNode, *seeds: SimNode) -> None:
-        """The same node, another process: it remembers its id and how often it started."""
+        """Start a new process for the node, keeping its id and incrementing its boot count."""
         assert not node.up
         node.boots += 1
         node.up, node.paused, node.leaving, node.wake_at = True, False, False, float("inf")
@@ -192,7 +195,7 @@ class World:
         self._later(seconds, lambda: self._resume(node, generation))
 
     def stutter(self, node: SimNode, *, pause_seconds: float, run_seconds: float) -> None:
-        """Stopped and running in turn, from a moment at random on: Lifeguard's model of a starved process."""
+        """Alternately pause and run the node, from a random offset. This is Lifeguard's model of a starved process."""
 
         def turn() -> None:
             self.pause(node, pause_seconds)
@@ -201,7 +204,7 @@ class World:
         self._later(self.rng.random() * (pause_seconds + run_seconds), turn)
 
     def partition(self, *groups: Sequence[SimNode]) -> None:
-        """Those in no group stay with the first."""
+        """Partition the network. Unlisted nodes join the first group."""
         self.heal()
         for number, group in enumerate(groups):
             for each in group:
@@ -211,10 +214,10 @@ class World:
         for each in self.nodes:
             each.group = 0
 
-    # --- what holds
+    # --- checks
 
     def disagreements(self) -> list[str]:
-        """What nodes that run believe otherwise than it is, in words; empty when all agree."""
+        """Describe where the views of running nodes differ from the true state. Empty once they have converged."""
         found = []
         for each in self.nodes:
             if not each.runs or each.leaving:
@@ -229,7 +232,7 @@ class World:
         return found
 
     def fingerprint(self) -> str:
-        """Of all that was sent and believed since the start, in order."""
+        """Return a hash of all packets and events so far, in order."""
         assert self._hash is not None
         return self._hash.hexdigest()
 
@@ -246,7 +249,7 @@ class World:
         self.now = until
 
     def run_until(self, reached: Callable[[], bool], *, seconds_max: float, step: float = 0.05) -> bool:
-        """Whether it came true in time, looked at each `step`."""
+        """Run until `reached()` is true, checking every `step` seconds. Return False on timeout."""
         deadline = self.now + seconds_max
         while not reached():
             if self.now >= deadline:
@@ -258,13 +261,13 @@ class World:
         self._sequence += 1
         heapq.heappush(self._queue, (self.now + seconds, self._sequence, action))
 
-    # --- the machinery
+    # --- internals
 
     def _swim(self, member: Member, rng: random.Random) -> Swim:
         return Swim(member, settings=self.settings, rng=rng, now=self.now, piggyback=NoCargo(), budget=self.budget)
 
     def _settle(self, node: SimNode) -> None:
-        """After each call to a core: carry out what it wants, and set its alarm."""
+        """Process a core's output and reschedule its timer. Must follow every call into the core."""
         output = node.swim.take()
         for address, payload in output.datagrams:
             self._send(node, address, payload)
@@ -288,7 +291,7 @@ class World:
         if node.generation != generation or node.wake_at != at:
             return
         if node.paused:
-            return  # it wakes when it runs again
+            return  # `_resume` runs the timer
         node.wake_at = float("inf")
         node.swim.tick(self.now)
         self._settle(node)
@@ -322,7 +325,7 @@ class World:
         return sender.group == receiver.group and not receiver.deaf
 
     def _resume(self, node: SimNode, generation: int) -> None:
-        """Its timers first, as if the loop looked at them before the socket: the harder case."""
+        """Resume a paused node. Timers fire before buffered packets are read, which is the harder case."""
         if node.generation != generation:
             return
         node.paused = False
@@ -335,7 +338,7 @@ class World:
             self._settle(node)
 
     def _stream_probe(self, prober: SimNode, address: str, node: str, ticket: int) -> None:
-        """TCP: three packets for the connection, then a request and its answer, none lost, or it takes too long."""
+        """Simulate a TCP probe: a handshake, a request and a response. Any packet loss makes it time out."""
         target = self.by_address.get(address)
         generation = prober.generation
         loss = self.network.loss

@@ -27,7 +27,7 @@ from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 
 OK = Results(0, 0, [7])
 AHEAD_MS = 1_700_000_060_000
-"""What this node's clock shows."""
+"""The time on this node's clock."""
 Outcome = Results | Refused | Exception
 
 
@@ -47,7 +47,7 @@ def route(leader: str | None = "n1", term: int = 1) -> Route:
 
 
 class Script:
-    """A forwarder that gives the outcomes in their order, the last one for ever."""
+    """A forwarder that returns the outcomes in order, and then repeats the last one."""
 
     def __init__(self, *outcomes: Outcome, seconds: float = 0.001) -> None:
         self.outcomes = list(outcomes)
@@ -67,7 +67,7 @@ class Script:
 
 
 class Place:
-    """A node without a replica of its own, that knows the others by name."""
+    """A node with no replicas that knows the other nodes' addresses."""
 
     def __init__(self) -> None:
         config = NodeConfig(name="n9", data=Path("/nowhere"))

@@ -23,7 +23,7 @@ from tests.router.scripted import FRAME
 
 
 async def test_a_node_that_stops_says_so_to_requests_that_are_tried_again() -> None:
-    """They outlive the forwarder for a moment, while the server waits for them."""
+    """Retries can briefly outlive the forwarder, while the server waits for them to finish."""
     forwarder = Forwarder()
     with pytest.raises(Unavailable, match="reached"):
         await forwarder.ask("127.0.0.1:1", FRAME)
@@ -34,7 +34,7 @@ async def test_a_node_that_stops_says_so_to_requests_that_are_tried_again() -> N
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the kernel can't be told")
 async def test_a_connection_that_a_partition_has_cut_is_given_up_soon() -> None:
-    """By the kernel: else it would try for minutes, and what is forwarded there meanwhile would time out."""
+    """Without TCP_USER_TIMEOUT the kernel would retransmit for minutes, and forwarded requests would time out."""
     forwarder = Forwarder()
     async with serve(Cluster(1)) as (address,):
         await forwarder.ask(address, FRAME)
@@ -45,7 +45,7 @@ async def test_a_connection_that_a_partition_has_cut_is_given_up_soon() -> None:
 
 
 class Silent:
-    """A socket on which nothing comes."""
+    """A socket that never receives anything."""
 
     closed = False
 
@@ -60,7 +60,7 @@ class Silent:
 
 
 class Slow(Forwarder):
-    """Opens a connection once it is told to."""
+    """A forwarder whose connection attempts block until `opens` is set."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,6 +1,6 @@
-"""REST's way to a shard: what is tried again, what never is, and what the caller gets at the end.
+"""Routing of REST requests: which failures are retried, which are not, and what the caller finally gets.
 
-Method: a node without a replica of its own, and a forwarder that answers from a script, on virtual time.
+The tests use a node with no replicas and a scripted forwarder, in virtual time.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def get(router: ShardRouter, *, timeout_ms: int = 1_000) -> Any:
 
 @simulated
 async def test_at_the_nodes_end_nobody_waits_for_news() -> None:
-    """Looking again and again would hold the loop: here, where no time passes by that, for ever."""
+    """Polling in a busy loop would block the event loop, and in virtual time it would never end."""
     router = router_with(Script(OK))
     waiting = asyncio.ensure_future(router.known(lambda: None, 1.0))
     await asyncio.sleep(0.1)
@@ -82,7 +82,7 @@ async def test_leader_that_a_refusal_names_is_asked_next() -> None:
 
 @simulated
 async def test_dead_leader_is_not_asked_for_ever() -> None:
-    """A node without a replica of its own hears of a new leader only by asking another one."""
+    """A node with no replica learns of a new leader only by asking another node."""
     script = Script(Unavailable("can't be reached"), OK)
     assert await put(router_with(script)) == [7]
     assert script.asked[0][0] == "n1:1"
@@ -127,7 +127,7 @@ async def test_after_an_unknown_attempt_no_refusal_is_definite() -> None:
 
 @simulated
 async def test_a_write_is_dated_by_the_clock_of_its_shard_where_that_is_another_one() -> None:
-    """Unless the caller has dated it, or an earlier attempt may still take effect."""
+    """The timestamp is not corrected if the caller supplied it, or if an earlier attempt may still take effect."""
     session = b"s" * 16
     script = Script(MISDATED, OK)
     assert await put(router_with(script), session=session) == [7]
@@ -145,7 +145,7 @@ async def test_a_write_is_dated_by_the_clock_of_its_shard_where_that_is_another_
 
 @simulated
 async def test_a_range_is_sent_only_in_the_epoch_in_which_it_was_cut() -> None:
-    """Afterwards it is the caller's to cut again; unless it may have been deleted already."""
+    """After that the caller must split the range again, unless it may already have been deleted."""
     merged = msgspec.structs.replace(route("n2", term=2), version=2)
     news = refusal(0, Code.NOT_LEADER, routes=(merged,))
     script = Script(news, OK)

@@ -1,6 +1,6 @@
-"""What whole hosts tell the map of their replicas, without gossip: leaders that change, replicas that stop.
+"""Hosts report leader changes and stopped replicas to their shard maps, without gossip.
 
-Method: simulated hosts; each node's map against who leads.
+The tests run simulated hosts, and compare each node's map with the actual leaders.
 """
 
 from __future__ import annotations

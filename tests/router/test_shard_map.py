@@ -1,7 +1,7 @@
-"""What a node shows of the shards: the newest that its replicas and the others know, and when that has changed.
+"""A node's shard map holds the newest routes from local replicas and other nodes, and reports when they change.
 
-Method: replicas that are only what the map asks for, hints from made-up histories, and a client's table that follows
-what has changed; waiting on virtual time.
+The tests use stub replicas, hints from generated histories, and a client route table that follows the changes. Waits
+run in virtual time.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def descriptor(shard: Shard, keyspace: int = 1) -> ShardDescriptor:
 
 
 class Place:
-    """One node: its replicas, what it has heard, and its map."""
+    """One node's replicas, received hints and shard map."""
 
     def __init__(self, *, nodes: int = 5, seed: int = 1) -> None:
         self.now_ms = 0
@@ -67,7 +67,7 @@ class Place:
             clock=SimpleNamespace(boot_ms=lambda: self.now_ms),
         )
         self.replicas: dict[int, SimpleNamespace] = {}
-        self.records: list[SimpleNamespace] = []  # of keyspaces, in the meta group
+        self.records: list[SimpleNamespace] = []  # keyspace records in the meta group
         self.core = SimpleNamespace(replicas=self.replicas, changed_routes={}, environment=environment)
         self.hints = LeaderHints(node_id(ME))
         self.map = ShardMap(cast(HostCore, self.core))
@@ -79,7 +79,7 @@ class Place:
         self.hints.receive([encode(shard.hint()) for shard in shards], 0.0)
 
     def replica(self, shard: Shard, *, leader: int | None, term: int | None = None, keyspace: int = 1) -> None:
-        """What the replica here has now."""
+        """Set the current state of the local replica."""
         self.replicas[shard.id] = SimpleNamespace(
             state=SimpleNamespace(
                 descriptor=descriptor(shard, keyspace),
@@ -114,7 +114,7 @@ def shard(start: bytes = b"", end: bytes = b"", **fields: int) -> Shard:
     return one
 
 
-# -- which route stands
+# -- which route wins
 
 
 def test_a_hint_is_shown_with_names_and_addresses() -> None:
@@ -226,7 +226,7 @@ def test_the_system_keyspace_is_known_and_not_shown() -> None:
 
 
 def test_keyspaces_are_known_from_the_meta_group_and_from_others() -> None:
-    """Each new one changes the version, so that clients hear of it; nothing is forgotten."""
+    """Each new keyspace changes the version, so that clients learn of it. Known keyspaces are retained."""
     place = Place()
     place.hear(shard())
     assert place.map.keyspaces.numbers() == {"default": 1}
@@ -262,7 +262,7 @@ def test_true_histories_end_in_the_truth(seed: int) -> None:
     for hint in reported:
         place.hints.receive([encode(hint)], 0.0)
         if rng.random() < 0.2:
-            place.map.find(1, b"k")  # takes note of what has come so far
+            place.map.find(1, b"k")  # makes the map process the hints received so far
     shown = [(route.id, PREFIX + route.start, route.version, route.term, route.leader) for route in place.routes]
     assert shown == [(one.id, one.start, one.version, one.term, f"n{one.leader}") for one in history.shards]
     for _ in range(30):
@@ -273,7 +273,7 @@ def test_true_histories_end_in_the_truth(seed: int) -> None:
         assert found.id == holder.id
 
 
-# -- what answers of other nodes say
+# -- routes in other nodes' responses
 
 
 def test_what_an_answer_says_is_merged() -> None:
@@ -345,7 +345,7 @@ def test_the_version_rises_with_each_change_and_with_nothing_else() -> None:
 
 
 def test_a_node_whose_name_is_learned_late_is_shown_where_it_is() -> None:
-    """And only there is anything built again."""
+    """Only the changed routes are rebuilt."""
     place = Place(nodes=1)
     place.hear(*even_shards(100, nodes=2))
     assert {route.leader for route in place.routes} == {"n1", None}
@@ -395,7 +395,7 @@ def bounds_of(place: Place, number: int) -> tuple[bytes, bytes]:
 @settings(max_examples=40)
 @given(st.integers(0, 2**32))
 def test_who_follows_the_changes_has_what_is_shown(seed: int) -> None:
-    """A client's table, given only what has changed, against one that is given everything."""
+    """A client table that receives only incremental updates matches one that receives all routes."""
     rng = random.Random(seed)
     history = History(rng)
     place = Place()
@@ -452,11 +452,11 @@ async def test_who_waits_is_woken_by_a_hint_a_replica_an_address_and_a_member() 
 
     def elect() -> None:
         place.replica(shard(term=3), leader=3)
-        place.map.touch()  # as the host does at the end of its turn
+        place.map.touch()  # as the host does at the end of an iteration
 
     def look_up_first() -> None:
         place.replica(shard(term=4), leader=1)
-        place.map.find(1, b"k")  # which takes note of the change before the host's turn has ended
+        place.map.find(1, b"k")  # the lookup processes the change before the host's iteration ends
 
     def leave() -> None:
         place.alive.pop()

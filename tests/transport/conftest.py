@@ -1,6 +1,6 @@
-"""No test with connections may leave a task or a socket behind; its module asks for `nothing_left_behind`.
+"""Tests with connections must not leak tasks or sockets. Their modules use `nothing_left_behind` to check this.
 
-Tests of real connections run on both loops that the transport must work on.
+Tests of real connections run on both supported event loops.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ ON_BOTH_LOOPS = ("test_conformance", "test_peer_link", "test_snapshot_stream")
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """The node's own loop (uvloop) and the standard one."""
+    """Use the standard loop, and for modules in ON_BOTH_LOOPS also uvloop, which nodes run on."""
     factories: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": asyncio.new_event_loop}
     if item.path.stem in ON_BOTH_LOOPS:
         factories["uvloop"] = uvloop.new_event_loop
@@ -25,7 +25,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[]
 
 @pytest.fixture
 async def nothing_left_behind() -> AsyncIterator[None]:
-    """Also turns whatever reaches the loop's exception handler into a failure of the test."""
+    """Fail the test if it leaks a task or socket, or if the loop's exception handler is called."""
     loop = asyncio.get_running_loop()
     complaints: list[str] = []
     loop.set_exception_handler(

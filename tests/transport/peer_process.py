@@ -1,6 +1,7 @@
-"""A node's transport alone in a process, to be killed: python -m tests.transport.peer_process NAME PORT PEER_ADDRESS.
+"""Runs a transport in a separate process that tests can kill.
 
-It answers each message with the same one, and prints "ready" once it is connected with n1 or n3.
+Usage: python -m tests.transport.peer_process NAME PORT PEER PEER_ADDRESS
+It echoes every message, and prints "ready" once it is connected to its peer.
 """
 
 from __future__ import annotations

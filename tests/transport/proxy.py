@@ -1,6 +1,6 @@
-"""A TCP proxy that a test can cut or stall: the network between two nodes.
+"""A TCP proxy between two nodes that a test can cut or stall.
 
-`cut` closes both halves at once, `stall` stops carrying bytes while all connections stay open (a half-open peer).
+`cut` closes both sides at once. `stall` stops forwarding but keeps all connections open, like a half-open peer.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ class Proxy:
         self.port = 0
         self.accepted = 0
         self.forwarded = 0  # bytes towards the target
-        self.on_forward: Callable[[], None] | None = None  # after each piece
+        self.on_forward: Callable[[], None] | None = None  # called after each chunk
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -80,4 +80,4 @@ class Proxy:
                 self.forwarded += len(data)
                 if self.on_forward is not None:
                     self.on_forward()
-        raise ConnectionResetError  # one half closed: close the other
+        raise ConnectionResetError  # one side closed, so close the other

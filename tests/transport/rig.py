@@ -1,6 +1,6 @@
-"""Real transports on real aiohttp servers on free loopback ports, and a handler that records its calls.
+"""Real transports on aiohttp servers on free loopback ports, and a handler that records its calls.
 
-Waiting is always for an event of the recorder, bounded by `WAIT_SECONDS`, never for a time to pass.
+Tests wait for a recorded event, for at most `WAIT_SECONDS`, instead of sleeping.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def _opened() -> asyncio.Event:
 
 @dataclass
 class Recorder:
-    """A PeerHandler. `events` in the order of the calls; `when` are loop times of the same."""
+    """A PeerHandler that records its calls in `events`, and their loop times in `when`."""
 
     events: list[tuple[object, ...]] = field(default_factory=list)
     when: list[float] = field(default_factory=list)
@@ -56,7 +56,7 @@ class Recorder:
     snapshots: dict[tuple[str, bytes], list[bytes]] = field(default_factory=dict)
     resumes: list[int] = field(default_factory=list)
     refusal: Exception | None = None
-    gate: asyncio.Event = field(default_factory=lambda: _opened())  # closed = a chunk is not finished
+    gate: asyncio.Event = field(default_factory=lambda: _opened())  # clear it to block chunk handling
     install_gate: asyncio.Event = field(default_factory=lambda: _opened())
     installing: int = 0
     installing_max: int = 0
@@ -86,7 +86,7 @@ class Recorder:
         self._note("gone", node)
 
     async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
-        """Keeps what was taken over broken connections, as a host does."""
+        """Keep received chunks across broken connections, as a host does."""
         self._note("snapshot", node)
         taken = self.partial.setdefault((node, header), [])
         self.installing += 1
@@ -122,7 +122,7 @@ class Recorder:
                 await self._changed.wait()
 
     async def until_event(self, *event: object, count: int = 1, seconds_max: float = WAIT_SECONDS) -> float:
-        """When the event has been seen `count` times; its loop time."""
+        """Wait for occurrence number `count` of the event, and return its loop time."""
         await self.until(lambda: self.events.count(event) >= count, seconds_max)
         places = [place for place, seen in enumerate(self.events) if seen == event]
         return self.when[places[count - 1]]
@@ -132,7 +132,7 @@ class Recorder:
 
 
 class Node:
-    """One transport on a server of its own. `stop` and `kill` may be followed by `start` on the same port."""
+    """A transport with its own server. After `stop` or `kill`, `start` reuses the same port."""
 
     def __init__(
         self,
@@ -190,7 +190,7 @@ class Node:
         await runner.cleanup()
 
     async def kill(self) -> None:
-        """As SIGKILL does it: the listener and every connection close at once, without a goodbye."""
+        """Simulate SIGKILL: close the listener and every connection at once, without a closing handshake."""
         assert self._runner is not None
         runner, self._runner = self._runner, None
         for site in list(runner.sites):
@@ -207,7 +207,7 @@ class Node:
 
 
 def append(index: int, *payloads: bytes, term: int = 1, group: int = 2) -> GroupMessage:
-    """An APPEND that its index identifies."""
+    """An APPEND message identified by its index."""
     entries = tuple(Entry(term, index + 1 + offset, data=payload) for offset, payload in enumerate(payloads))
     return GroupMessage(group, Message(MessageType.APPEND, 2, 1, term, term, index, index, entries))
 
@@ -217,7 +217,7 @@ def heartbeat(index: int, group: int = 2) -> GroupMessage:
 
 
 async def connect(*nodes: Node) -> None:
-    """Start them, tell each of all others, and wait until every pair is connected."""
+    """Start the nodes, give each the others' addresses, and wait until every pair is connected."""
     for node in nodes:
         await node.start()
     introduce(*nodes)

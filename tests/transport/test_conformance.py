@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 
 class World(ABC):
-    """Three nodes. `killed` ones do not say goodbye; `boot` counts starts."""
+    """Three nodes. `kill` stops one without notifying its peers, and `boot` identifies each start."""
 
     @abstractmethod
     async def start(self, name: str) -> None: ...
@@ -181,7 +181,7 @@ async def test_an_idle_peer_is_heard_of_and_a_dead_one_is_not(world: World) -> N
     for other in names[1:]:
         before = world.transport("n1").heard(IDS[other])
         async with asyncio.timeout(20 * FAST.beat_seconds):
-            while world.transport("n1").heard(IDS[other]) < before + 3:  # noqa: ASYNC110  (nothing tells of a beat)
+            while world.transport("n1").heard(IDS[other]) < before + 3:  # noqa: ASYNC110  (heartbeats raise no event)
                 await asyncio.sleep(FAST.beat_seconds / 4)
     await world.kill("n2")
     await world.handler("n1").until_event("gone", IDS["n2"])
@@ -261,7 +261,7 @@ async def test_a_node_that_is_no_peer_any_more_is_disconnected(world: World) -> 
 async def test_a_node_that_the_other_one_does_not_know_connects_all_the_same(
     world: World, unknown: str, knows: str
 ) -> None:
-    """One that was removed while it was down must be told so, whichever of the two ids is the lower one."""
+    """A node that was removed while down must be notified of it, whichever of the two has the lower id."""
     await world.start(knows)
     world.transport(knows).set_peers({})
     await world.start(unknown)

@@ -1,4 +1,4 @@
-"""Handing messages to a WebSocket without a task: nothing is lost, doubled or reordered, full or not."""
+"""Writing to a WebSocket without a task never loses, duplicates or reorders messages, even if the socket is full."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aiohttp import ClientSession, web
 from kvstore.wire.eager_send import hand_over, room
 
 MESSAGE = b"x" * 100_000
-COUNT = 300  # 30 MB: more than any socket buffer takes
+COUNT = 300  # 30 MB, more than any socket buffer holds
 
 
 async def test_a_full_socket_is_reported_and_waited_for() -> None:

@@ -19,18 +19,18 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 async def test_nobody_listens() -> None:
     assert await probe(f"127.0.0.1:{free_port()}", seconds_max=1) is Reach.REFUSED
-    assert await probe(f"localhost:{free_port()}", seconds_max=1) is Reach.REFUSED  # all of its addresses
+    assert await probe(f"localhost:{free_port()}", seconds_max=1) is Reach.REFUSED  # every resolved address refuses
 
 
 async def test_somebody_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert await probe(f"127.0.0.1:{port}", seconds_max=1) is Reach.OPEN
-        assert await probe(f"localhost:{port}", seconds_max=1) is Reach.OPEN  # one of its addresses
+        assert await probe(f"localhost:{port}", seconds_max=1) is Reach.OPEN  # one resolved address accepts
 
 
 async def test_a_listener_that_goes_after_the_connect_is_a_refusal() -> None:
-    """The order in which the kernel closes what a killed process had: connections first, the listener last."""
+    """When a process is killed, the kernel closes its connections first and its listener last."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         asyncio.get_running_loop().call_later(0.02, server.close)
@@ -58,7 +58,7 @@ async def test_lingering_is_bounded() -> None:
 
 
 async def test_a_full_backlog_is_a_time_out_and_no_evidence() -> None:
-    """A process that is stopped, or too busy to accept, looks like this."""
+    """A stopped process, or one too busy to accept, behaves like this."""
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.listen(0)
@@ -106,14 +106,14 @@ async def end(process: Process) -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["n1", "n3"])
 async def test_a_killed_process_is_noticed_at_once(name: str) -> None:
-    """n2 dials n3 and is dialled by n1: both directions. What it sent before it was killed has arrived."""
+    """n2 dials n3 and is dialled by n1, which covers both directions. Messages sent before the kill have arrived."""
     witness, victim = Node("n2"), Node(name)
     await witness.start({victim.node: victim.address})
     process = await start_process(witness, name, victim.port)
     for index in range(50):
         witness.transport.send(victim.node, [heartbeat(index)])
     await witness.handler.until(lambda: len(witness.messages_from(victim)) == 50)
-    seen = witness.handler.events.count(("gone", victim.node))  # it was not there at first
+    seen = witness.handler.events.count(("gone", victim.node))  # it may have been reported gone before it started
     killed = asyncio.get_running_loop().time()
     process.send_signal(signal.SIGKILL)
     gone = await witness.handler.until_event("gone", victim.node, count=seen + 1)

@@ -1,4 +1,4 @@
-"""Every field of a Raft message crosses the wire, those too that are added one day."""
+"""Every field of a Raft message survives encoding, including fields added in the future."""
 
 from __future__ import annotations
 

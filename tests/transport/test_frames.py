@@ -26,7 +26,7 @@ from kvstore.transport.frames import (
 from kvstore.transport.protocol import GroupMessage
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, SnapshotMeta
 
-# -- golden bytes: frames of version 1 must be understood, and written the same, for as long as version 1 is spoken
+# -- golden bytes: the encoding of version 1 frames must not change while version 1 is supported
 
 HEARTBEAT = GroupMessage(2, Message(MessageType.HEARTBEAT, 12, 11, 5, commit=300, lease=True, context=b"\x01\x02"))
 APPEND = GroupMessage(
@@ -95,7 +95,7 @@ replicas = st.lists(number, max_size=5).map(tuple)
 
 @st.composite
 def entry_runs(draw: st.DrawFn) -> tuple[Entry, ...]:
-    """Contiguous indexes, terms that never fall."""
+    """Generate entries with contiguous indexes and non-decreasing terms."""
     first = draw(number)
     steps = draw(st.lists(st.sampled_from([0, 0, 0, 1, 5]), max_size=20))
     start = draw(st.integers(0, 1 << 40))
@@ -250,7 +250,7 @@ def test_counts_are_refused_before_anything_is_built() -> None:
     ],
 )
 def test_memory_is_bounded_by_the_size_of_the_frame(data: bytes) -> None:
-    """Empty payloads and messages of one kind are the worst cases that are still frames, as their objects are many."""
+    """The worst valid frames consist of empty payloads or messages of one kind, which decode into the most objects."""
     assert peak_bytes(data) < 32 * MIB
 
 

@@ -103,7 +103,7 @@ def test_a_proof_holds_for_one_role_and_one_pair_of_greetings() -> None:
 
 
 async def until_logged(caplog: pytest.LogCaptureFixture, condition: Callable[[str], bool]) -> None:
-    """A log line has no event to wait for."""
+    """Wait until the captured log satisfies `condition`, using a log handler as the wake-up event."""
     logged = asyncio.Event()
 
     class Waker(logging.Handler):
@@ -136,7 +136,7 @@ async def until_logged(caplog: pytest.LogCaptureFixture, condition: Callable[[st
 async def test_a_mismatch_is_named_on_both_sides(
     other: Node, fault: str, wrong_dials: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Both directions of the dial: the wrong one listens, or dials itself (then it has the lower id)."""
+    """The misconfigured node is tested both as listener and as dialer. As dialer it gets the lower id."""
     right = Node("n1", secrets=(b"secret",))
     wrong = Node(other.name, node=other.node, cluster=other.cluster, secrets=other.secrets)
     if fault != "SECRET_MISMATCH":
@@ -160,7 +160,7 @@ async def test_the_same_refusal_is_logged_once(caplog: pytest.LogCaptureFixture)
     await two.start()
     await one.start({two.node: two.address})
     await until_logged(caplog, lambda text: "refused this node: CLUSTER_MISMATCH" in text)
-    await asyncio.sleep(0.1)  # some more attempts
+    await asyncio.sleep(0.1)  # allow several more attempts
     assert caplog.text.count("refused this node: CLUSTER_MISMATCH") == 1
     await stop_all(one, two)
 
@@ -174,7 +174,7 @@ async def test_a_node_with_our_own_id_is_refused(caplog: pytest.LogCaptureFixtur
 
 
 async def test_the_secret_is_changed_without_losing_a_node() -> None:
-    """Accept both, then prove with the new one, then drop the old one; each node restarts once a step, in turn."""
+    """Accept both secrets, then sign with the new one, then drop the old one, with a rolling restart at each step."""
     nodes = [Node(name, secrets=(b"old",)) for name in IDS]
     await connect(*nodes)
     for secrets in ((b"old", b"new"), (b"new", b"old"), (b"new",)):
@@ -194,7 +194,7 @@ async def test_secrets_can_be_set_while_the_node_runs() -> None:
     await connect(one, two)
     one.transport.set_secrets([b"new"])
     two.transport.set_secrets([b"new"])
-    assert one.transport.connected(two.node)  # an open connection stays
+    assert one.transport.connected(two.node)  # existing connections stay open
     two.transport._peers[one.node].connection.stop(Fault.LEAVING, "test")  # type: ignore[union-attr]
     await one.handler.until_event("up", two.node, two.boot, count=2)
     await stop_all(one, two)
@@ -297,7 +297,7 @@ async def test_the_listener_proves_nothing_to_who_has_not_proved_it_first(node: 
 
 
 async def test_a_recorded_handshake_is_of_no_use(node: Node) -> None:
-    """An eavesdropper plays back, byte for byte, what an honest node sent."""
+    """An eavesdropper replays an honest node's handshake byte for byte."""
     async with raw(node) as socket:
         await socket.send_bytes(GREETING)
         theirs = await socket.receive_bytes()
@@ -308,14 +308,14 @@ async def test_a_recorded_handshake_is_of_no_use(node: Node) -> None:
     async with raw(node) as socket:
         await socket.send_bytes(GREETING)
         again = await socket.receive_bytes()
-        assert again != theirs  # a nonce of its own each time
+        assert again != theirs  # each handshake has a fresh nonce
         await socket.send_bytes(proof)
         assert await closed_with(socket) == Fault.SECRET_MISMATCH
     assert node.handler.events.count(("up", IDS["n1"], "b1")) == 1
 
 
 async def test_the_listeners_own_proof_cannot_be_sent_back(node: Node) -> None:
-    """Reflection: make the node prove on one connection what another one asks for."""
+    """Reflection attack: a proof made for the listener's role must not authenticate a dialer."""
     async with raw(node) as socket:
         await socket.send_bytes(GREETING)
         theirs = await socket.receive_bytes()

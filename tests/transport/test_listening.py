@@ -1,7 +1,7 @@
-"""A connection that comes while a site stops is closed at once, at whatever turn of the loop it comes.
+"""A connection that arrives while a site is stopping is closed at once, in whichever loop iteration it arrives.
 
-Method: a client connects (the kernel does that without the site), the loop takes a given number of turns, the site
-stops. A socket that is left open would be found by the garbage collector, whose warnings are errors here.
+A client connects, which involves only the kernel. The loop runs a given number of iterations, and the site stops. A
+leaked socket would cause a ResourceWarning when collected, and warnings are errors here.
 """
 
 from __future__ import annotations
@@ -33,4 +33,4 @@ async def test_no_connection_is_lost_when_the_site_stops(turns: int) -> None:
         try:
             assert client.recv(1) == b""
         except ConnectionResetError:
-            pass  # it waited in the listener's queue
+            pass  # the connection was still in the accept queue

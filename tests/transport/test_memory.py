@@ -79,7 +79,7 @@ async def test_a_partition_is_silence_and_no_evidence() -> None:
     world.network.partition([N1], [N2, N3])
     began = loop.time()
     silent = SETTINGS.beat_seconds * SETTINGS.silent_beats_max
-    assert world.nodes[N1].send(N2, [heartbeat(1)])  # nobody knows yet
+    assert world.nodes[N1].send(N2, [heartbeat(1)])  # the partition is not detected yet
     heard = world.nodes[N1].heard(N2)
     await asyncio.sleep(silent + 0.01)
     assert world.nodes[N1].heard(N2) == heard
@@ -106,7 +106,7 @@ async def test_what_a_short_cut_held_arrives_late_and_in_order() -> None:
     assert world.nodes[N2].send(N1, [heartbeat(9)])
     await asyncio.sleep(1)
     assert not world.handlers[N2].indexes(N1)
-    assert world.handlers[N1].indexes(N2) == [9]  # the other way is open
+    assert world.handlers[N1].indexes(N2) == [9]  # the reverse direction still works
     world.network.heal()
     assert world.nodes[N1].send(N2, [heartbeat(5)])
     await asyncio.sleep(0.01)
@@ -117,14 +117,14 @@ async def test_what_a_short_cut_held_arrives_late_and_in_order() -> None:
 
 @simulated
 async def test_one_that_is_killed_before_it_hears_that_it_is_connected_is_missed() -> None:
-    """Nothing of a dead process runs. The other side took it for connected for ever, and did not dial its next life."""
+    """A dead process runs no code, but its peer must still see the connection end, or it would never redial."""
     world = await begin(latency_seconds_min=0.1, latency_seconds_max=0.1)
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     process = Process(loop, "n2")
     first, second = list(IDS)[:2]
     world.nodes[N2].kill()
-    world.nodes[N1].set_peers({})  # so that the second must dial
+    world.nodes[N1].set_peers({})  # forces n2 to dial
     await process.spawn(world.restart(second, "2"), "restart")
     await world.handlers[N1].until_event("up", N2, "2")
     assert not world.nodes[N2].connected(N1)
@@ -141,7 +141,7 @@ async def test_a_one_way_cut_ends_the_connection_at_both_ends() -> None:
     world = await begin()
     world.network.cut([N1], [N2])
     await asyncio.sleep(10)
-    assert not world.nodes[N2].connected(N1)  # heard nothing, closed
+    assert not world.nodes[N2].connected(N1)  # timed out and closed the connection
     assert not world.nodes[N1].connected(N2)  # was notified
     await world.close()
 
@@ -178,7 +178,7 @@ async def test_the_dead_are_heard_to_the_end_and_then_refuse() -> None:
 
 @simulated
 async def test_a_snapshot_ends_with_the_process_that_it_is_for() -> None:
-    """Nothing of a dead process runs, so its half of the installation does not end, and can't tell the sender."""
+    """A dead process runs no code, so its snapshot handler never returns and cannot notify the sender."""
     world = await begin()
     begun, released = asyncio.Event(), asyncio.Event()
 
@@ -242,7 +242,7 @@ async def test_another_node_at_the_address_is_not_taken_for_the_peer() -> None:
 
 
 async def eventful(seed: int) -> str:
-    """A run with everything in it, as a digest of who heard what and when."""
+    """Run a random mix of messages and faults, and return a digest of what each node received and when."""
     world = await begin(seed, loss=0.05, latency_seconds_min=0.001, latency_seconds_max=0.05)
     rng = random.Random(seed)
     for step in range(300):

@@ -33,7 +33,7 @@ def test_no_more_than_the_rate_and_the_burst(asked: list[tuple[int, float]]) -> 
     now, sent = 0.0, 0
     for amount, idle in asked:
         delay = bucket.reserve(amount, now=now)
-        now += delay  # the sender waits that long, then sends
+        now += delay  # the sender waits out the delay before sending
         sent += amount
         assert sent <= rate * now + burst + 1e-6
         now += idle

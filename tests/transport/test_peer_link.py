@@ -129,11 +129,11 @@ async def test_three_nodes_have_one_connection_a_pair() -> None:
     await stop_all(*nodes)
 
 
-# -- what may go wrong with a peer
+# -- misbehaving peers
 
 
 async def hello_as(node: Node, name: str, boot: str, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """Open a raw WebSocket as a node without a secret."""
+    """Perform the dialer's handshake on a raw WebSocket, without a secret."""
     identity = Identity(cluster=CLUSTER, node=IDS[name], name=name, boot=boot)
     await greet_as_dialer(socket, identity, (), node=node.node, purpose=Purpose.RAFT)
 
@@ -207,7 +207,7 @@ async def test_a_new_boot_replaces_the_old_connection(listener: Node) -> None:
 
 
 async def test_nothing_of_a_replaced_connection_is_delivered(listener: Node) -> None:
-    """Frames of the old process that are already here must not come after the new one is announced."""
+    """Buffered frames from the old process must not be delivered after the new process is reported up."""
     async with raw(listener, boot="first") as old, raw(listener, boot="second"):
         with suppress(ConnectionError):
             await old.send_bytes(encode([heartbeat(1)]))
@@ -240,7 +240,7 @@ async def test_a_handlers_exception_reaches_the_loops_handler(pair: tuple[Node, 
 
     two.handler.on_messages = on_messages  # type: ignore[method-assign]
     one.transport.send(two.node, [heartbeat(1)])
-    await one.handler.until_event("up", two.node, two.boot, count=2)  # it goes on with a new connection
+    await one.handler.until_event("up", two.node, two.boot, count=2)  # the transport reconnects
     loop.set_exception_handler(complain)
     assert reported == ["a bug of the host"]
 
@@ -305,11 +305,11 @@ async def test_removed_notices_are_bounded_and_in_one_frame(pair: tuple[Node, No
     assert one.transport.stats()[two.node].frames_sent - frames <= 2
 
 
-# -- silence, evidence, addresses
+# -- silent peers, crash detection, addresses
 
 
 async def test_a_silent_peer_is_given_up_and_that_is_no_evidence() -> None:
-    """Half-open: TCP stays up, nothing comes through (a paused process, a firewall that drops)."""
+    """A half-open connection: TCP stays up but no data arrives, as with a paused process or a dropping firewall."""
     one, two = Node("n1"), Node("n2")
     proxy = Proxy(two.port)
     await proxy.start()
@@ -366,7 +366,7 @@ async def test_evidence_is_repeated_while_it_lasts_and_stops_with_it(pair: tuple
 
 async def test_the_dialer_follows_a_new_address() -> None:
     one, two = Node("n1"), Node("n2")
-    await one.start({two.node: f"127.0.0.1:{free_port()}"})  # nobody there
+    await one.start({two.node: f"127.0.0.1:{free_port()}"})  # no listener at this address
     await two.start()
     await one.handler.until_event("gone", two.node)
     one.transport.set_peers({two.node: two.address})
@@ -388,7 +388,7 @@ async def test_the_higher_node_may_not_dial_one_that_knows_it() -> None:
 
 
 async def test_closing_while_dialling_is_clean() -> None:
-    """Against a listener that accepts and says nothing."""
+    """The listener accepts the connection but never responds."""
     one = Node("n1")
     accepted = asyncio.Event()
 
@@ -408,13 +408,13 @@ async def test_closing_while_dialling_is_clean() -> None:
 
 
 async def test_the_dialers_hello_is_bounded_in_time_too() -> None:
-    """A listener that accepts and says nothing: dialled again and again, no evidence."""
+    """A listener that accepts but never responds is redialled repeatedly, and is not reported as crashed."""
     one = Node("n1", settings=replace(FAST, hello_seconds_max=0.05))
     requests = asyncio.Queue[bytes]()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.read(65_536)
-        if request:  # and not a probe
+        if request:  # crash detection probes send nothing
             requests.put_nowait(request)
         await reader.read()
         writer.close()
@@ -445,7 +445,7 @@ async def test_thirty_restarts_leave_nothing_behind(pair: tuple[Node, Node]) -> 
 async def test_a_dialer_that_has_gone_before_it_is_answered_is_no_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As after a pause of this process: the request is read, and its sender gave up long ago."""
+    """After a pause, this process may read a request whose sender gave up long ago."""
     node = Node("n1")
     await node.start()
 

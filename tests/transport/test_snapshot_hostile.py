@@ -85,7 +85,7 @@ async def test_a_sender_that_breaks_the_rules_is_cut_off(receiver: Node, name: s
             await socket.send_bytes(message if isinstance(message, bytes) else encode(message))
         await asyncio.sleep(0)
         if name == "a chunk behind the end":
-            # The handler has all it needs: what comes behind reaches nobody, and the snapshot is good.
+            # The handler already has every chunk, so later messages are ignored and the snapshot is valid.
             receiver.handler.install_gate.set()
         answers = await answers_of(socket)
     assert Installed() not in answers or name == "a chunk behind the end"
@@ -121,14 +121,14 @@ async def test_a_sender_that_says_nothing_is_cut_off() -> None:
     await node.stop()
 
 
-# -- a receiver that breaks the rules
+# -- a receiver that violates the protocol
 
 Script = Callable[[web.WebSocketResponse], Awaitable[None]]
 
 
 @asynccontextmanager
 async def receiver_that(script: Script) -> AsyncIterator[Node]:
-    """A node n1 whose peer n2 is a server that greets honestly and then follows the script."""
+    """Yield node n1, whose peer n2 completes a valid handshake and then runs `script`."""
 
     async def serve(request: web.Request) -> web.StreamResponse:
         socket = web.WebSocketResponse(timeout=0.2)
@@ -199,7 +199,7 @@ async def test_a_receiver_that_has_everything_already_needs_no_chunk() -> None:
 
 
 class Bytes:
-    """A WebSocket that receives what it is given."""
+    """A fake WebSocket that always receives the given bytes."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -214,7 +214,7 @@ def test_any_bytes_are_a_message_or_a_broken_stream(data: bytes) -> None:
         socket = SnapshotSocket(Bytes(data))  # type: ignore[arg-type]
         coroutine = read(socket)
         if data[:2] == b"\xc1\x00" and len(data) > 2:
-            coroutine.close()  # a part: it would wait for the next one
+            coroutine.close()  # a partial message: the read would wait for the next part
             continue
         try:
             coroutine.send(None)

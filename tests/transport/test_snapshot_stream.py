@@ -24,7 +24,7 @@ HEADER = b"group 7 at 100"
 
 
 class Source:
-    """A snapshot of `count` chunks that counts what was read of it."""
+    """A snapshot of `count` chunks that records which ones were read."""
 
     def __init__(self, count: int, chunk_bytes: int = 4 * KIB) -> None:
         self.chunks = [os.urandom(chunk_bytes) for _ in range(count)]
@@ -98,7 +98,7 @@ async def test_an_empty_snapshot_and_large_chunks(pair: tuple[Node, Node]) -> No
 
 @pytest.mark.medium
 async def test_a_chunk_with_all_answers_of_a_client_arrives(pair: tuple[Node, Node]) -> None:
-    """It is one record, and larger than what the nodes say to each other otherwise: a replica can't do without it."""
+    """A client's stored results form one record that a replica needs. It can be larger than any other peer message."""
     one, two = pair
     source = Source(1, 40 * MIB)
     await one.transport.send_snapshot(two.node, HEADER, source)
@@ -137,7 +137,7 @@ async def test_a_stream_that_never_gets_on_is_given_up(proxied: Proxied) -> None
     finally:
         proxy.on_forward = None
         two.handler.gate.set()
-    assert proxy.accepted <= 2 + 6 + 200  # the Raft link redials through the proxy too, all the while
+    assert proxy.accepted <= 2 + 6 + 200  # the Raft link also keeps redialling through the proxy
 
 
 async def test_a_slow_receiver_holds_the_sender_back(pair: tuple[Node, Node]) -> None:
@@ -207,7 +207,7 @@ async def test_the_rate_is_limited(later: bool) -> None:
         one.transport.set_snapshot_rate(1_000_000)
     loop = asyncio.get_running_loop()
     began = loop.time()
-    await one.transport.send_snapshot(two.node, HEADER, Source(20, 32_768))  # 655,360 bytes, 524,288 of them at once
+    await one.transport.send_snapshot(two.node, HEADER, Source(20, 32_768))  # 655,360 bytes, with a burst of 524,288
     took = loop.time() - began
     assert took >= 0.9 * (655_360 - 524_288) / 1_000_000
     await stop_all(one, two)
@@ -275,7 +275,7 @@ async def test_an_unknown_address_is_a_connection_error(pair: tuple[Node, Node])
 
 
 async def test_a_new_connection_waits_until_the_old_handler_has_ended(proxied: Proxied) -> None:
-    """The sender's end breaks unnoticed by the receiver (a stalled network): no two handlers for one snapshot."""
+    """If the receiver misses the sender's disconnect (a stalled network), one snapshot must not get two handlers."""
     one, two, proxy = proxied
     two.handler.gate.clear()
     first = asyncio.ensure_future(one.transport.send_snapshot(two.node, HEADER, Source(9)))
