@@ -18,11 +18,11 @@ def processors() -> int:
 
 @contextlib.contextmanager
 def pool(jobs: int) -> Iterator[ProcessPoolExecutor]:
-    """Processes that share nothing with this one, so that patches here do not matter there.
+    """Create a pool of spawned workers, which do not inherit the patches applied in this process.
 
     Invariant: leaving by an exception, such as Ctrl-C, does not wait for work in progress. The workers ignore the
     terminal's interrupt, because one that is interrupted while using their queues can block the others indefinitely.
-    Invariant: where this process is killed, they end by themselves.
+    Invariant: if this process is killed, the workers exit on their own.
     """
     context = multiprocessing.get_context("spawn")
     before = set(multiprocessing.active_children())

@@ -32,7 +32,7 @@ SHORT: Mapping[str, Any] = {
     "clients": 8,
     "rate": 60.0,
 }
-"""Many short seeds full of faults find more in the same time than few long ones."""
+"""Many short, fault-heavy seeds find more bugs per unit of time than a few long ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Run:
     kind: str
     why: str
     operations: int
-    seconds: float  # of simulated time
+    seconds: float  # simulated time
 
 
 class World(Protocol):
@@ -68,7 +68,7 @@ class Store:
 
     workload: str
     nemeses: tuple[str, ...]
-    options: Mapping[str, Any] = field(default_factory=dict)  # fields of the swarm that no seed decides here
+    options: Mapping[str, Any] = field(default_factory=dict)  # swarm fields that are fixed instead of drawn
     ground: tuple[Patch, ...] = ()
 
     @property
@@ -83,7 +83,7 @@ class Store:
         whole = self._plan(seed)
         result = self._result(whole if excerpt is None else excerpt.cut(whole))
         why = result.problems[0] if result.valid is False else ""
-        kinds = sorted(result.kinds - {"complaint"}) or sorted(result.kinds)  # which mostly follow from the others
+        kinds = sorted(result.kinds - {"complaint"}) or sorted(result.kinds)  # complaints are mostly side effects
         return Run(seed, ", ".join(kinds), why, result.operations, result.seconds)
 
     def smallest(self, seed: int, *, runs_max: int) -> Excerpt | None:

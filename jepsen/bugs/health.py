@@ -1,4 +1,4 @@
-"""Bugs by which a sick node holds the healthy ones back."""
+"""Bugs that let an unhealthy node hold back the healthy ones."""
 
 from __future__ import annotations
 

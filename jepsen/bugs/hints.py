@@ -19,11 +19,11 @@ HEAD = f"{'bug':26} {'layer':6} {'workload | nemeses':72} {'seed':>6} {'operatio
 
 
 class Hint(msgspec.Struct, frozen=True):
-    seed: int  # the first from 1 on
-    operations: int  # of all seeds up to it
-    seconds: float  # of a clock on the wall
-    by: str  # which sort of wrong it showed as
-    excerpt: Excerpt | None = None  # as much of the seed as is enough; None: all of it
+    seed: int  # the first seed that exposes the bug, counting from 1
+    operations: int  # total over all seeds up to this one
+    seconds: float  # wall-clock time
+    by: str  # the kind of failure that exposed the bug
+    excerpt: Excerpt | None = None  # the part of the seed's plan that suffices; None means all of it
 
 
 def load() -> dict[str, Hint]:

@@ -65,7 +65,7 @@ class Edit:
             raise StalePatch(f"{self.where}: {self.old!r} occurs {source.count(self.old)} times, expected once")
         broken = source.replace(self.old, self.new)
         file_name = f"<broken {self.where} {zlib.crc32(broken.encode()):x}>"
-        # So that another edit of the same function, and a traceback, find the source.
+        # Register the source for tracebacks and for later edits of the same function.
         linecache.cache[file_name] = (len(broken), None, broken.splitlines(keepends=True), file_name)
         code = compile(broken, file_name, "exec", annotations.compiler_flag)
         names: dict[str, object] = {}

@@ -61,7 +61,7 @@ BUGS = (
         says="A retried read reuses its ReadIndex context and accepts a late response to the first attempt.",
         seen="etcd #20418, #21399",
         patches=(
-            Edit(  # the driver's rule, and of the driver in that world
+            Edit(  # the driver enforces this rule, so patch the simulation's driver
                 "jepsen.raft_sim.workload:Workload.context",
                 'b"r%d.%d" % (replica.id, self._number)',
                 'b"r%d" % replica.id',
@@ -89,7 +89,7 @@ BUGS = (
         says="The leader lease is checked before the value is read instead of after.",
         seen="TiKV #13553",
         patches=(
-            Edit(  # the driver's rule, and of the driver in that world
+            Edit(  # the driver enforces this rule, so patch the simulation's driver
                 "jepsen.raft_sim.reads:Reads.lease_still_held",
                 "node.term == term and node.lease_valid(self._replica.clock_ms())",
                 "True",

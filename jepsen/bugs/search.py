@@ -27,9 +27,9 @@ class Verdict:
     name: str
     found: Run | None
     clean: Run | None  # the same seed without the bug
-    seeds: int  # looked at
-    operations: int  # of all of them
-    wall_seconds: float  # until it was found, or given up
+    seeds: int  # number of seeds tried
+    operations: int  # total over those seeds
+    wall_seconds: float  # until the bug was found or the search gave up
 
     @property
     def good(self) -> bool:

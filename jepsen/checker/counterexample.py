@@ -39,10 +39,10 @@ class Counterexample:
     core: list[Operation] = field(default_factory=list)
     """The operations that contradict each other, in call order."""
     cut: int = NEVER  # the earliest return at which the history is illegal
-    begin: int = 0  # what returned before this position does not matter, nor the state that it left
+    begin: int = 0  # operations that returned before this position are irrelevant, as is the state they left
     smallest: bool = False  # removing each core operation was tried within the budget
     longest: dict[int, list[Operation]] = field(default_factory=dict)
-    """Operation index -> the longest partial linearization that was found with it."""
+    """Operation index -> the longest partial linearization found that contains it."""
     best: list[Operation] = field(default_factory=list)
     """The longest partial linearization overall."""
     state: State = None  # after `best`
@@ -101,7 +101,7 @@ def _illegal(models: Sequence[Model], operations: list[Operation], deadline: flo
 def _cut(model: Model, operations: list[Operation], deadline: float) -> int:
     """Find the earliest return at which the history is illegal. Every prefix of a valid history is valid."""
     returns = sorted(one.ret for one in operations if one.ret < NEVER)
-    legal, illegal = 0, len(returns) - 1  # up to returns[illegal] it is illegal; below returns[legal] not known to be
+    legal, illegal = 0, len(returns) - 1  # illegal at returns[illegal]; not known to be before returns[legal]
     while legal < illegal:
         middle = (legal + illegal) // 2
         if _illegal([model], upto(operations, returns[middle]), deadline):
@@ -205,7 +205,7 @@ def _follow(model: Model, operations: list[Operation], found: Counterexample, de
                 found.longest[index] = order
         if result.answer is Answer.ILLEGAL:
             break
-    orders = {id(order): order for order in found.longest.values()}  # many operations share one
+    orders = {id(order): order for order in found.longest.values()}  # many operations share an order
     found.best = max(orders.values(), key=_length, default=[])
     found.state, found.stuck = _ending(model, operations, found.best)
 
@@ -226,7 +226,7 @@ def _ending(model: Model, operations: list[Operation], order: list[Operation]) -
 
 
 def states_of(model: Model, order: Sequence[Operation]) -> list[State]:
-    """The state after each operation of an order that is legal."""
+    """Return the state after each operation of a legal order."""
     states: list[State] = []
     state = model.initial()
     for one in order:

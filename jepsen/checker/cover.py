@@ -13,7 +13,7 @@ Row = Mapping[str, Any]
 
 
 def bound(row: Row, which: str) -> bytes:
-    """`start` or `end` of a shard's range; an empty end is the end of its keyspace."""
+    """Return the `start` or `end` of a shard's range. An empty end means the end of the keyspace."""
     text = row.get(f"{which}_base64")
     return str(row.get(which, "")).encode() if text is None else b64decode(text)
 

@@ -58,7 +58,7 @@ class Graph:
 
 
 def find(graph: Graph) -> list[Cycle]:
-    """The shortest cycle that was found of each kind in each strongly connected component, the worst kind first."""
+    """Return the shortest cycle found of each kind in each strongly connected component, most severe kind first."""
     found: list[Cycle] = []
     for extra, suffix in (((), ""), ((REALTIME,), "-realtime")):
         for name, must, back in KINDS:

@@ -119,9 +119,9 @@ class Annotation:
 class History:
     operations: list[Operation] = field(default_factory=list)
     annotations: list[Annotation] = field(default_factory=list)
-    events: int = 0  # positions are below this
+    events: int = 0  # number of events; every position is below this
     meta: dict[str, object] = field(default_factory=dict)  # from the file header: model, initial, seed, ...
-    truncated: bool = False  # the last line was cut off, as a crashed writer leaves it
+    truncated: bool = False  # the last line is incomplete, as after a writer crash
 
     def functions(self) -> set[str]:
         return {operation.f for operation in self.operations}

@@ -36,7 +36,7 @@ class Part:
 
 @dataclass(slots=True)
 class Verdict:
-    """`valid` is None when it is not known. `parts` has the illegal ones first, then those that are not known."""
+    """The result of a check. `valid` is None if unknown. `parts` lists illegal parts first, then unknown ones."""
 
     valid: bool | None
     parts: list[Part]

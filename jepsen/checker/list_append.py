@@ -42,7 +42,7 @@ class Anomaly:
     name: str
     operations: list[Operation]
     lines: list[str]
-    edges: list[Edge] = field(default_factory=list)  # of a cycle: each leads to the next one's source
+    edges: list[Edge] = field(default_factory=list)  # for a cycle: each edge ends at the next one's source
 
 
 @dataclass(slots=True)
@@ -59,8 +59,8 @@ class Inference:
 
     operations: list[Operation]
     appends: dict[tuple[Value, Value], Appended] = field(default_factory=dict)
-    longest: dict[Value, tuple[List, Operation]] = field(default_factory=dict)  # by key: the order of all versions read
-    reads: list[tuple[Operation, Value, List]] = field(default_factory=list)  # external: before own appends
+    longest: dict[Value, tuple[List, Operation]] = field(default_factory=dict)  # key -> longest list read, and reader
+    reads: list[tuple[Operation, Value, List]] = field(default_factory=list)  # external reads (before own appends)
     anomalies: list[Anomaly] = field(default_factory=list)
 
     def maker(self, key: Value, value: Value) -> Operation | None:

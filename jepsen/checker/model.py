@@ -65,7 +65,7 @@ class Impossible:
 
 
 class Model:
-    """The base of all models; see the module's docstring for what each method promises."""
+    """Base class of all models. The module docstring gives each method's contract."""
 
     name = "?"
     promise = "linearizable"
@@ -201,20 +201,20 @@ class Intervals:
         by_ret = sorted(pairs, key=lambda pair: self._ret[pair[0].index])
         by_call = sorted(pairs, key=lambda pair: self._call[pair[0].index])
         latest, place = -1, 0
-        for first, second in by_call:  # after all whose first one returned before this one's was called
+        for first, second in by_call:  # order `second` after those of the pairs whose `first` precedes this one
             while place < len(by_ret) and self._ret[by_ret[place][0].index] < self._call[first.index]:
                 latest = max(latest, self._call[by_ret[place][1].index])
                 place += 1
             self._later_call(second, latest)
         earliest, place = NEVER, len(by_call) - 1
-        for first, second in reversed(by_ret):  # before all whose first one was called after this one's returned
+        for first, second in reversed(by_ret):  # order `second` before those of the pairs whose `first` follows
             while place >= 0 and self._call[by_call[place][0].index] > self._ret[first.index]:
                 earliest = min(earliest, self._ret[by_call[place][1].index])
                 place -= 1
             self._earlier_ret(second, earliest)
 
     def narrowed(self) -> list[Operation]:
-        """Copies with the narrowed intervals, in the order of their (new) calls."""
+        """Return the operations with their narrowed intervals, sorted by the new call positions."""
         result = [
             one
             if one.call == self._call[one.index] and one.ret == self._ret[one.index]

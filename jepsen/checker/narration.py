@@ -29,7 +29,7 @@ def value_text(value: Value) -> str:
 
 
 def operation_text(one: Operation) -> str:
-    """`write 3`, `read -> 3`, `cas [1 2] -> refused, saw 3`, `write 3 -> unknown`."""
+    """Format an operation: `write 3`, `read -> 3`, `cas [1 2] -> refused, saw 3`, `write 3 -> unknown`."""
     if one.f == "txn":
         return _transaction_text(one)
     asked = f"{one.f} {value_text(one.input)}" if one.input is not None else one.f

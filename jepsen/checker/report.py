@@ -35,7 +35,7 @@ ANSWERS = {Answer.LEGAL: "valid", Answer.ILLEGAL: "invalid", Answer.UNKNOWN: "un
 def write(
     path: Path, history: History, verdict: Verdict, examples: Sequence[Counterexample], *, title: str = ""
 ) -> None:
-    """Writes the page. `examples` explain illegal parts of the verdict, as many as there was time for."""
+    """Write the HTML report. `examples` covers as many of the illegal parts as there was time to explain."""
     path.write_text(page(history, verdict, examples, title=title), encoding="utf-8")
 
 

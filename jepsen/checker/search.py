@@ -68,11 +68,11 @@ class Limits:
 class Result:
     answer: Answer
     order: list[Operation] = field(default_factory=list)
-    """LEGAL: a linearization, optional operations that it does not need left out."""
+    """If LEGAL: a linearization, without the optional operations that it does not need."""
     configurations: int = 0
     why: str = ""
     longest: dict[int, list[Operation]] = field(default_factory=dict)
-    """If asked for and not LEGAL: operation index -> the longest partial linearization that contains it."""
+    """If traced and not LEGAL: operation index -> the longest partial linearization that contains it."""
 
 
 _Path = tuple["_Path", int] | None
@@ -82,7 +82,7 @@ _Configuration = tuple[int, int, int, int, int, _Path]
 
 
 class Search:
-    """One part of a history. `run` may be called once."""
+    """The search over one part of a history. `run` may be called only once."""
 
     def __init__(self, bound: Bound, limits: Limits, *, trace: bool = False) -> None:
         self._model: Model = bound.model
@@ -133,7 +133,7 @@ class Search:
         return number
 
     def _by_effect(self) -> list[list[int]]:
-        """For each effect the ranks that have it."""
+        """Return, for each effect, the ranks of the required operations that have it."""
         ranks: list[list[int]] = [[] for _ in self._examples]
         for rank, effect in enumerate(self._must_effect):
             ranks[effect].append(rank)
@@ -150,7 +150,7 @@ class Search:
         return places
 
     def _count_resets(self) -> dict[int, int]:
-        """For each watched rank how many resets are called before it returns."""
+        """Count, for each watched rank, the resets that are called before it returns."""
         calls = sorted(
             [one.call for one, effect in zip(self._must, self._must_effect, strict=True) if self._traits.resets[effect]]
             + [one.call for one, effect in zip(self._may, self._may_effect, strict=True) if self._traits.resets[effect]]
@@ -172,7 +172,7 @@ class Search:
         return last, out
 
     def _optional_at(self, count: int) -> list[tuple[int, list[int]]]:
-        """The first `count` optional operations by effect: the number of the effect, bits in the order of the calls."""
+        """Group the first `count` optional operations by effect, as (effect number, bits in call order)."""
         found = self._optional_groups.get(count)
         if found is None:
             groups: dict[int, list[int]] = {}
@@ -268,7 +268,7 @@ class Search:
                         if after != s:
                             s, row = after, self._rows[after]
             if s != before:
-                continue  # what comes earlier in the list may be legal now
+                continue  # earlier candidates in the list may be legal now
             if not k & opened.own:
                 break
             k ^= opened.own
@@ -276,7 +276,7 @@ class Search:
         return r, k, s, path, moved
 
     def _must_stay(self, r: int, s: int) -> bool:
-        """Rule 7: whether the next operation leads out of a state that another one, not called yet, needs."""
+        """Rule 7: whether the next operation leaves a state that an operation not yet called still needs."""
         if self._stay_until[s] < self._must[r].ret:
             return False
         effect = self._must_effect[r]
@@ -378,7 +378,7 @@ class Search:
             step = step[0]
 
     def _traced(self) -> dict[int, list[Operation]]:
-        orders: dict[int, list[Operation]] = {}  # by id of the path: many operations share one
+        orders: dict[int, list[Operation]] = {}  # by id of the path, which many operations share
         found = {}
         for number, (_, path) in (self._longest or {}).items():
             if id(path) not in orders:
@@ -388,6 +388,6 @@ class Search:
 
 
 def _dominated(used: list[int], u: int) -> bool:
-    """Whether one of the recent sets is a subset."""
+    """Whether one of the most recent sets in `used` is a subset of `u`."""
     unused = ~u
     return any(not other & unused for other in used[-COMPARE_MAX:])

@@ -22,7 +22,7 @@ class Traits:
     """The model's properties of each effect, by effect number; see model.py."""
 
     observes: list[bool]
-    at_once: list[bool]  # observers, and what is eager or absorbed
+    at_once: list[bool]  # true for observers and for eager or absorbed effects
     eager: list[bool]
     resets: list[bool]
 
@@ -30,13 +30,13 @@ class Traits:
 @dataclass(slots=True)
 class Window:
     own: int  # the bit of the operation of this rank
-    at_once: list[tuple[int, int, int]]  # bit, effect, rank of those that may be placed at once, by return
-    moving: tuple[int, ...]  # ranks of those that may change the state, by return
-    optional: int  # how many optional operations have been called before the return of this rank
-    resets_below: int  # resets of lower ranks
+    at_once: list[tuple[int, int, int]]  # (bit, effect, rank) of operations placed without branching, by return
+    moving: tuple[int, ...]  # ranks of the open operations that may change the state, by return
+    optional: int  # number of optional operations called before this rank returns
+    resets_below: int  # number of resets among lower ranks
     resets: int  # bits of the open operations that reset
     groups: list[tuple[int, list[tuple[int, int]]]] | None = None
-    """Effect, and (bit, rank) of those in `moving` that have it. Groups by their first return, last first."""
+    """`moving` grouped as (effect, [(bit, rank)]). Groups are sorted by their first return, latest first."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class _Sketch:
 @dataclass(slots=True)
 class Windows:
     must: Sequence[Operation]  # by rank
-    may: Sequence[Operation]  # by call: the optional ones
+    may: Sequence[Operation]  # optional operations, by call
     effects: Sequence[int]  # by rank
     traits: Traits
     bits: list[int] = field(default_factory=list)  # by rank

@@ -102,7 +102,7 @@ def _check_order(history: History, name: str, every_part: bool, seconds_max: flo
         counts = set_check.count(history)
         lines += counts.lines()
         if not counts.valid:
-            verdict.valid = False  # what is lost or stale is illegal, even if the search ran out of time
+            verdict.valid = False  # a lost or stale element is a violation even if the search timed out
     examples = counterexample.explain_all(model, verdict.illegal if every_part else verdict.illegal[:1])
     if examples:
         lines += counterexample_lines(model, examples[0])

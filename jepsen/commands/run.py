@@ -165,11 +165,11 @@ def _isolate(options: Options) -> NetworkNamespace | None:
     except OSError as error:
         if options.net == "netns":
             raise click.UsageError(f"--net netns is unavailable: {error}; use --net proxy") from None
-        return None  # then nothing can be mounted either, and the nemeses that would say so
+        return None  # mounting will fail too, which the nemeses that need it report
 
 
 async def _run(options: Options, home: NetworkNamespace | None) -> Outcome:
-    """SIGTERM ends it as Ctrl-C does: nodes are killed, histories are closed."""
+    """Run the test. SIGTERM acts like Ctrl-C: nodes are killed and histories are closed."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

@@ -32,7 +32,7 @@ AHEAD = 4
 
 
 class Seeds(click.ParamType[range]):
-    """A..B, both of them included, or one number."""
+    """An inclusive range A..B, or a single number."""
 
     name = "A..B"
 
@@ -134,14 +134,14 @@ def _read(file: Path) -> Plan:
 
 
 class Total:
-    """Over all seeds so far."""
+    """Totals over all seeds so far."""
 
     def __init__(self) -> None:
         self.seeds = 0
         self.operations = 0
         self.faults: Counter[str] = Counter()
         self.virtual = 0.0  # seconds
-        self.processor = 0.0  # seconds of it
+        self.processor = 0.0  # CPU seconds
         self.bad = 0
         self.unknown = 0
         self.compared = 0
@@ -183,7 +183,7 @@ def run_seed(seed: int, workloads: Sequence[str], nemeses: Sequence[str], perman
 
 
 def _results(seeds: range, run: Callable[[int], Result], jobs: int) -> Generator[Result]:
-    """In the order of the seeds."""
+    """Run the seeds and yield their results in seed order."""
     jobs = min(jobs, len(seeds))
     if jobs == 1:
         yield from map(run, seeds)

@@ -4,7 +4,7 @@
     lmdb_pages.py      the live pages of an LMDB file
     journal_blocks.py  the live blocks of the journal
     inject.py          damages one of them; the nemeses of `jepsen run` use it too
-    scrub_watch.py     tells when a node's scrub has read the damage
+    scrub_watch.py     detects when a node's scrub has read the damage
     model.py           the data that a cluster must hold, and the writes that change it
     answers.py         compares reads, conditions and backups with the model
     cluster.py         three nodes under a supervisor

@@ -241,7 +241,7 @@ class Round:
     # -- the repair
 
     async def _status(self) -> dict[str, Any] | None:
-        """The victim's status. Notes what it says about the repair."""
+        """Fetch the victim's status and record the progress of the repair."""
         status: dict[str, Any] | None = await self._cluster.get(self._victim, "/v1/status")
         if status is not None and self._damaged_ms:
             self._saw_rebuild |= any(row["damaged"] for row in status["shards"])

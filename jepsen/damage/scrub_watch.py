@@ -1,4 +1,4 @@
-"""Follows a damaged node's status, to tell when its scrub has read the damage and its findings are repaired."""
+"""Follows a damaged node's status to detect when its scrub has read the damage and the findings are repaired."""
 
 from __future__ import annotations
 

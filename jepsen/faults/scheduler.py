@@ -66,7 +66,7 @@ class FaultScheduler(Generic[F]):
         self._minority = minority
         self._first = frozenset(first)
         self.strikes = {nemesis.name: FaultStats() for nemesis in nemeses}
-        self._free = {nemesis: rng.random() for nemesis in nemeses}  # those that are not at work, with their lots
+        self._free = {nemesis: rng.random() for nemesis in nemeses}  # inactive faults -> random tie-breaker
         self._out: list[F] = []
         self._picks = 0
         self._not_before: dict[F, int] = {}
@@ -86,7 +86,7 @@ class FaultScheduler(Generic[F]):
                 del self._free[nemesis]
                 self._out.append(nemesis)
                 return nemesis
-            room = room and not nemesis.alone  # it waits for all nodes, so no other one may take any
+            room = room and not nemesis.alone  # an exclusive fault is waiting, so no other may take nodes
         return None
 
     def _rank(self, nemesis: F) -> tuple[int, bool, bool, float]:

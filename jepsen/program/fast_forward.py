@@ -3,7 +3,7 @@
 To nodes and clients, a skip looks as if all machines had been suspended together. It edits only the expiry time of held
 leases, on both sides, in place of the renewals that it skipped, and the times from which nodes would infer an outage.
 
-Invariant: a skip ends before the next timer of the program, key TTL, or expiry of a lease that nobody renews. Those
+Invariant: a skip ends before the next timer of the program, key TTL, or expiry of an unrenewed lease. Those
            fire by the ordinary code, so they keep their order and are never early.
 Invariant: a lease is extended only if its holder is running and has renewed it since the last fault began or ended.
 """
@@ -111,7 +111,7 @@ def _extend(leases: dict[int, Holding], replicas: list[Replica], seconds: float)
 
 
 def _hide_outage(cluster: SimCluster, seconds: float) -> None:
-    """Or the nodes would extend the leases that nobody renews."""
+    """Keep the nodes from treating the skip as an outage, which would extend leases that are not being renewed."""
     skipped_ms = math.ceil(seconds * 1_000)
     for machine in cluster.machines.values():
         if machine.node is not None:

@@ -67,7 +67,7 @@ class Checker:
         self.votes: dict[tuple[int, int], int] = {}  # (replica, term) -> candidate, durable
         self.voted_with: dict[
             tuple[int, int], tuple[int, int]
-        ] = {}  # (replica, term) -> (term, index) of its log's end
+        ] = {}  # (replica, term) -> (term, index) of its last log entry
         self.seen: dict[
             tuple[int, int], tuple[int, EntryKind, bytes]
         ] = {}  # (index, term) -> previous term, kind, bytes
@@ -77,7 +77,7 @@ class Checker:
         self.promised: dict[tuple[int, int], bytes] = {}  # (index, term) -> payload, as reported to the proposer
         self.refused: dict[bytes, str] = {}  # rejected payloads, which must never appear in the log
         self.disks: dict[int, Disk] = {}  # includes removed replicas
-        self.lost: dict[int, LogImage] = {}  # what was durable at a damaged replica before the damage
+        self.lost: dict[int, LogImage] = {}  # a damaged replica's durable log before the damage
         self.marks: Counter[str] = Counter()  # coverage counters for this run
 
     @property
@@ -113,7 +113,7 @@ class Checker:
                 self._check_one_change(replica, entry, entries)
 
     def _check_one_change(self, replica: Observed, entry: Entry, entries: Sequence[Entry]) -> None:
-        """A leader proposes a change only when every older one in its log is applied (thesis, 4.1)."""
+        """Check that a leader proposes a configuration change only after applying all earlier ones (thesis, 4.1)."""
         view = replica.view
         older = view.entries[replica.machine.index - view.offset : entries[0].index - view.offset - 1]
         for other in (*older, *entries):
@@ -148,7 +148,7 @@ class Checker:
     # -- roles, terms, commit
 
     def on_leader(self, replica: Observed, term: int, conf: ConfState) -> None:
-        """A replica is seen leading in a term for the first time."""
+        """Check a replica the first time it is seen leading in a term."""
         name = replica.id
         known = self.leaders.setdefault(term, name)
         if known != name:
@@ -186,7 +186,7 @@ class Checker:
                 )
 
     def on_commit(self, replica: Observed, old: int, new: int, role: Role, term: int, conf: ConfState) -> None:
-        """The commit index of a replica has moved from old to new."""
+        """Check a replica whose commit index has moved from `old` to `new`."""
         if new < old:
             raise Violation("commit-monotone", f"{replica} goes back from {old} to {new}")
         view = replica.view
@@ -249,7 +249,7 @@ class Checker:
     # -- durability of what is sent to others
 
     def on_durable(self, replica: Observed) -> None:
-        """A Ready has just become durable on the replica's disk."""
+        """Check a replica's disk after a Ready has become durable."""
         hard_state = replica.disk.hard_state
         if hard_state.term < replica.durable_term:
             raise Violation("term-monotone", f"{replica} stores term {hard_state.term} after {replica.durable_term}")
@@ -299,7 +299,7 @@ class Checker:
             if disk.hard_state.term == message.term and disk.log.last < message.index:
                 raise Violation("append-durable", f"{replica} acknowledges {message.index}, {disk.log.last} is stored")
 
-    # -- what is applied, what is read
+    # -- applies and reads
 
     def on_apply(self, replica: Observed, entry: Entry, state: MachineState) -> None:
         index = entry.index
@@ -319,6 +319,6 @@ class Checker:
             )
 
     def on_read(self, replica: Observed, kind: str, index: int, floor: int) -> None:
-        """A read is answered from `index`."""
+        """Check and count a read that is served at `index`."""
         self.check_read(replica, kind, index, floor)
         self.marks[kind + " reads"] += 1

@@ -21,7 +21,7 @@ from raft.types import ConfState, Entry, HardState, Ready, SnapshotMeta
 
 @dataclass(slots=True)
 class LogImage:
-    """Entries after `offset`, a position of which only the term is known."""
+    """The log entries after index `offset`. For `offset` itself only the term is known."""
 
     offset: int = 0
     offset_term: int = 0
@@ -32,7 +32,7 @@ class LogImage:
         return self.offset + len(self.entries)
 
     def term(self, index: int) -> int:
-        """Term at index; 0 where this image has none."""
+        """Return the term at `index`, or 0 if the index is outside this image."""
         position = index - self.offset
         if position == 0:
             return self.offset_term
@@ -78,7 +78,7 @@ class Write:
 
 
 class Disk:
-    """Implements `raft.storage.LogReader` over what is durable."""
+    """Implements `raft.storage.LogReader` over the durable state."""
 
     __slots__ = ("flushed", "hard_state", "log", "queue", "snapshot_hidden", "syncing")
 
@@ -88,12 +88,12 @@ class Disk:
         self.flushed = flushed
         self.queue: deque[Write] = deque()
         self.syncing: list[Write] = []
-        self.snapshot_hidden = False  # a snapshot cannot be made just now
+        self.snapshot_hidden = False  # snapshots are temporarily unavailable
 
     # -- writing
 
     def begin_sync(self) -> None:
-        """The log thread takes the whole queue."""
+        """Start syncing all queued writes as one batch, as the log thread does."""
         assert not self.syncing
         self.syncing = list(self.queue)
         self.queue.clear()
@@ -110,7 +110,7 @@ class Disk:
             self.hard_state = ready.hard_state
 
     def flush(self, state: MachineState) -> bool:
-        """Make the applied state durable; refused (False) where the durable log does not reach it yet."""
+        """Make the applied state durable. Return False if it is not newer or the durable log does not cover it."""
         if state.index <= self.flushed.index or not self.log.holds(state.index, state.term):
             return False
         if state.index > self.log.last:
@@ -122,7 +122,7 @@ class Disk:
         self.log.compact_to(min(index, self.flushed.index))
 
     def damage(self, count: int) -> bool:
-        """Lose the last records of the log, above the flushed state; False when there are none."""
+        """Drop up to `count` trailing log records above the flushed state. Return False if there are none."""
         count = min(count, self.log.last - max(self.log.offset, self.flushed.index))
         if count <= 0:
             return False
@@ -133,7 +133,7 @@ class Disk:
 
     def initial_state(self) -> tuple[HardState, ConfState]:
         hard_state = self.hard_state
-        commit = max(hard_state.commit, self.flushed.index)  # what was applied was committed
+        commit = max(hard_state.commit, self.flushed.index)  # applied implies committed
         return HardState(hard_state.term, hard_state.vote, commit), self.flushed.conf_state
 
     def first_index(self) -> int:

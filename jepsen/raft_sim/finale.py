@@ -29,7 +29,7 @@ class Finale:
         self.done = False
         self._away: list[Replica] = []  # not healed
         self._deadline_us = 0
-        self._term = 0  # in which the write was proposed
+        self._term = 0  # term in which the write was proposed
         self._index = 0
         self._asked_us = 0
         self._goal = ""
@@ -135,7 +135,7 @@ class Finale:
         if not unread:
             return True
         self._goal = f"no read is answered at {', '.join(map(str, unread))}"
-        # An attempt may be lost with a change of leader: ask again, but not so often that rounds pile up.
+        # A leader change may drop a read. Retry, but not so often that ReadIndex rounds pile up.
         if world.now_us - self._asked_us > TICK_MS * 1_000 * 4:
             self._asked_us = world.now_us
             for replica in unread:

@@ -10,7 +10,7 @@ from jepsen.raft_sim.interfaces import Driver
 from raft.errors import RaftError
 from raft.types import ReadState
 
-_ASK_AGAIN = 0.1  # chance at each tick: an answer may be lost
+_ASK_AGAIN = 0.1  # retry probability per tick, since a response may be lost
 
 
 class Healing:

@@ -40,7 +40,7 @@ class Nemesis:
         self._running = False
 
     def begin(self) -> None:
-        self._running = len(self._actions) > 1  # healing alone is no fault
+        self._running = len(self._actions) > 1  # healing alone injects no fault
         if self._running:
             self._next()
 
@@ -140,9 +140,10 @@ class Nemesis:
             world.checker.marks["partitions"] += 1
 
     def _split_halves(self) -> None:
-        """The leader stays with the incoming half of a joint configuration.
+        """Partition a joint configuration, leaving the leader with the incoming half.
 
-        The others may have known that the configuration is joint, and forget it: a commit index need not be durable.
+        Replicas on the other side may crash and forget that the configuration is joint, because the commit index need
+        not be durable.
         """
         world = self._world
         for leader in world.believers():

@@ -32,7 +32,7 @@ class Network:
         self.cuts: set[tuple[int, int]] = set()  # (from, to); never iterated
 
     def arrivals(self, now_us: int, from_id: int, to_id: int) -> tuple[int, ...]:
-        """When the copies of a message sent now arrive; empty = lost."""
+        """Return the arrival time of each copy of a message sent now. Empty means the message is lost."""
         draw = self._rng.random
         if self.loss and draw() < self.loss:
             return ()
@@ -49,7 +49,7 @@ class Network:
         return (at,)
 
     def split(self, left: Iterable[int], right: Iterable[int]) -> None:
-        """Nothing passes between the two sides."""
+        """Cut all links between the two sides, in both directions."""
         right = tuple(right)
         for one in left:
             for other in right:
@@ -63,7 +63,7 @@ class Network:
         self.cuts.clear()
 
     def become_good(self) -> None:
-        """No faults from now on, and latencies far below an election timeout."""
+        """Stop all network faults and set latencies far below an election timeout."""
         self.heal()
         self.loss = self.duplicate = self._late = 0.0
         self._start, self._span = 500, 4_500

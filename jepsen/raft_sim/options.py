@@ -20,15 +20,15 @@ class NetworkOptions:
     ordered: bool = True  # in-order links, as in TCP; otherwise each message is delayed independently
     loss: float = 0.0
     duplicate: float = 0.0
-    late: float = 0.0  # share of messages that take `late_us` more
+    late: float = 0.0  # fraction of messages delayed by up to `late_us` more
     late_us: int = 0
-    late_handover: float = 0.0  # share of TIMEOUT_NOW that take up to three election timeouts more
+    late_handover: float = 0.0  # fraction of TIMEOUT_NOW messages delayed by up to three election timeouts
 
 
 @dataclass(slots=True)
 class DiskOptions:
     sync_us: tuple[int, int] = (300, 2_000)
-    slow: float = 0.0  # share of syncs that take `slow_us` more
+    slow: float = 0.0  # fraction of syncs that take up to `slow_us` longer
     slow_us: int = 0
     synced_at_crash: float = 0.5  # chance that a sync in flight at a crash completed (its ack is lost)
     torn_at_crash: float = 0.3  # otherwise, chance that a prefix of its Readys is durable
@@ -36,7 +36,7 @@ class DiskOptions:
 
 @dataclass(slots=True)
 class FaultWeights:
-    """Relative frequency of each fault among the faults; 0 = never in this run."""
+    """Relative frequency of each fault. 0 disables it for this run."""
 
     crash: int = 0
     crash_leader: int = 0
@@ -44,7 +44,7 @@ class FaultWeights:
     crash_all: int = 0
     partition: int = 0
     isolate_leader: int = 0
-    split_halves: int = 0  # of a joint configuration
+    split_halves: int = 0  # partition the two halves of a joint configuration
     one_way: int = 0
     one_ear: int = 0  # the leader reaches no peer and receives from only one
     heal: int = 0
@@ -65,7 +65,7 @@ class WorkWeights:
     transfer: int = 0
     conf_change: int = 0
     demote_leader: int = 0
-    replace_all: int = 0  # all voters but the leader at once, by a joint configuration
+    replace_all: int = 0  # replace all voters but the leader in one joint change
     flush: int = 0  # make the applied state durable
     compact: int = 0
     campaign: int = 0  # an unnecessary election
@@ -80,7 +80,7 @@ class Options:
     profile: str
     voters: int = 3
     learners: int = 0
-    replicas_max: int = 7  # ids ever used, the removed ones included
+    replicas_max: int = 7  # limit on ids ever used, including removed replicas
     fault_ticks: int = 120
     election_ticks: int = 8
     heartbeat_ticks: int = 1
@@ -94,13 +94,13 @@ class Options:
     committed_bytes_max: int = 16 << 20
     commit_lag_max: int = 0  # entries
     spare_heartbeats: bool = False
-    reads_at_once: bool = False  # the driver begins and answers rounds of reads without a Ready
-    shared_rounds: bool = False  # reads ask the peers' nodes whether they still support this one
+    reads_at_once: bool = False  # the driver starts and answers ReadIndex rounds without a Ready
+    shared_rounds: bool = False  # reads ask the peers' nodes to confirm their support for this node
     defers: bool = False  # `defer_followers` after each commit, and never `resume_followers`
     late_commits: bool = False  # without `tell_commit`; heartbeats carry the commit index
     inherits: bool = False  # the first initial member leads without an election
     drift: float = 0.0  # clocks run at [1 - drift, 1 + drift]
-    late_tick: float = 0.0  # share of ticks that come late (a busy process)
+    late_tick: float = 0.0  # fraction of ticks that are late, as in a busy process
     iteration_us: int = 0  # the driver gathers events this long before it takes a Ready; 0 = one Ready per event
     apply_us: int = 0  # committed entries are applied up to this much later; 0 = at once
     value_bytes: tuple[int, int] = (4, 12)
@@ -124,5 +124,5 @@ class Options:
         assert 1 <= self.heartbeat_ticks < self.election_ticks
         if self.lease_reads:
             fastest, slowest = 1 + self.drift, 1 - self.drift
-            # A promise of N ticks lasts at least N - 1 whole ones; the leader counts 0.8 N of its own.
+            # A follower's promise of N ticks lasts at least N - 1 full ticks; the leader relies on 0.8 N of its own.
             assert (self.election_ticks - 1) / fastest > LEASE_SHARE * self.election_ticks / slowest

@@ -142,7 +142,7 @@ def _crash_candidate(options: Options, rng: random.Random) -> None:
 
 
 def _joint_reads(options: Options, rng: random.Random) -> None:
-    """Reads in joint configurations that stay for a while, with the leader cut off from the outgoing half."""
+    """Reads in long-lived joint configurations, with the leader cut off from the outgoing half."""
     options.voters = 3
     options.learners = 0
     options.replicas_max = 12
@@ -224,7 +224,7 @@ def _slow_leader(options: Options, rng: random.Random) -> None:
 
 
 def _damage(options: Options, rng: random.Random) -> None:
-    """One replica at a time loses a part of what it has acknowledged, while elections go on."""
+    """One replica at a time loses acknowledged entries during frequent elections."""
     options.voters = rng.choice((3, 3, 5))
     options.learners = 0
     options.lease_reads = False
@@ -258,7 +258,7 @@ def _damage_unseen(options: Options, rng: random.Random) -> None:
 
 
 def _demotions(options: Options, rng: random.Random) -> None:
-    """Leaders that step down by a change of the membership, among voters that forget that it was committed."""
+    """Leaders demoted by a membership change, among voters that forget that the change was committed."""
     options.voters = rng.choice((2, 3))
     options.learners = 0
     options.election_ticks = rng.randint(3, 6)

@@ -29,7 +29,7 @@ class Reads:
         self._ask_shared = ask_shared
         self._replica = replica
         self._asked: dict[bytes, Read] = {}
-        self._waiting: list[Read] = []  # for the index to be applied
+        self._waiting: list[Read] = []  # reads waiting for their index to be applied
         self._lease_waiting: list[Read] = []
 
     def on_applied(self, index: int) -> None:
@@ -42,7 +42,7 @@ class Reads:
         if self._lease_waiting:
             self._read_values(index)
 
-    # -- by read index
+    # -- ReadIndex reads
 
     def ask(self, context: bytes, floor: int, kind: str) -> None:
         replica = self._replica
@@ -72,7 +72,7 @@ class Reads:
         else:
             checker.on_read(replica, read.kind, replica.machine.index, read.floor)
 
-    # -- by lease
+    # -- lease reads
 
     def ask_lease(self, floor: int) -> None:
         """Start a lease read, which may have waited in a socket since `floor` was committed.
@@ -87,7 +87,7 @@ class Reads:
         self._read_values(replica.machine.index)
 
     def _read_values(self, index: int) -> None:
-        """The value is read at `index`; the lease is checked after that, perhaps after a pause."""
+        """Read the values at `index`. The leader lease is checked afterwards, sometimes after a process pause."""
         ready = [read for read in self._lease_waiting if read.index <= index]
         self._lease_waiting = [read for read in self._lease_waiting if read.index > index]
         replica = self._replica

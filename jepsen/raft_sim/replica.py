@@ -42,7 +42,7 @@ class Replica:
         self.incarnation = 0
         self.alive = False
         self.destroyed = False
-        self.durable_term = hard_state.term  # the checker's record
+        self.durable_term = hard_state.term  # maintained by the checker
         self.rate = 1.0
         self.clock_offset_ms = 0
         self.last_tick_ms = 0
@@ -414,7 +414,7 @@ class Replica:
             self._schedule_apply()
 
     def _apply_some(self) -> bool:
-        """False when there is nothing to apply now."""
+        """Apply one chunk of entries. Return False if nothing can be applied now."""
         queue = self.apply_queue
         if self.world.options.apply_us or not queue or isinstance(queue[0], MachineState):
             return False

@@ -71,7 +71,7 @@ class SharedRounds:
         if shared is None:
             return
         if not self._replica.node.has_support(peer, epoch, term=shared.read.term):
-            del self._asked[number]  # a client would ask again
+            del self._asked[number]  # a client would retry
             return
         shared.missing.discard(peer)
         if not shared.missing:

@@ -155,7 +155,7 @@ def _fit_drift(options: Options) -> None:
 
 
 def options_of(seed: int, profile: str = "swarm") -> Options:
-    """The options of a run. Raises KeyError for a profile that is not known."""
+    """Draw the options of a run from its seed. Raises KeyError for an unknown profile."""
     rng = random.Random(seed * 2 + 1)
     options = Options(seed=seed, profile=profile)
     _draw_group(options, rng)
@@ -170,7 +170,7 @@ def options_of(seed: int, profile: str = "swarm") -> Options:
         PROFILES[profile](options, rng)
     _fit_drift(options)
     if options.work.conf_change or options.voters < 3:
-        options.faults.damage = 0  # a quorum without the damaged one must be left
+        options.faults.damage = 0  # a quorum must remain without the damaged replica
     if not options.network.ordered:
         # Real links are ordered. With reordering, each overtaken append is rejected and each rejection may resend the
         # window, so large windows of tiny appends would only flood the run.

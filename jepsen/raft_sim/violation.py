@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 EXIT_CRASH = 127  # an exception or a failed assertion inside raft/
-EXIT_LIVENESS = 128  # healed, and yet no progress within the bound
+EXIT_LIVENESS = 128  # no progress within the bound after healing
 EXIT_SAFETY = 129  # a safety property was violated
 
 

@@ -57,7 +57,7 @@ class Workload:
         self._world.rng.choices(self._actions, cum_weights=self._weights)[0]()
         self._next()
 
-    # -- whom to ask
+    # -- choosing a replica
 
     def _any(self) -> Replica | None:
         live = self._world.live()
@@ -297,7 +297,7 @@ class Workload:
             return
         disk = replica.disk
         disk.snapshot_hidden = self._world.rng.random() < 0.1
-        # Close to what is flushed, so that a follower that lags at all needs the snapshot.
+        # Compact close to the flushed index, so that even a slightly lagging follower needs a snapshot.
         index = disk.flushed.index - self._world.rng.randrange(4)
         if index > disk.log.offset:
             disk.compact(index)

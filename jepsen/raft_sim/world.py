@@ -161,7 +161,7 @@ class World:
         return newest
 
     def newest_state(self) -> MachineState:
-        """The latest state that anybody has applied."""
+        """Return the latest state that any replica has applied."""
         return self.checker.states[max(self.checker.states)]
 
     def check_leases(self, leader: Replica, term: int) -> None:
@@ -174,7 +174,7 @@ class World:
                 raise Violation("lease-exclusive", f"{leader} commits in {term}, {other} holds a lease of {node.term}")
 
     def crash(self, replica: Replica) -> None:
-        """The process ends; its connections close, which the others may see."""
+        """Crash a replica. Its peers may detect the closed connections."""
         replica.crash()
         self.checker.marks["crashes"] += 1
         for other in self.live():
@@ -340,7 +340,7 @@ class World:
             self.maybe_tell_removed(sender)
 
     def disk_later(self, replica: Replica) -> None:
-        """A sync has begun. The disk works on while the process is paused, so this is the world's event."""
+        """Schedule the completion of a sync. The world owns the event, since the disk runs during a process pause."""
         options = self.options.disk
         low, high = options.sync_us
         rng = self.rng

@@ -56,7 +56,7 @@ class NodeProcess(ServeProcess):
         self.wanted = False  # whether it should be running
         self.paused = False
         self.retired = False  # being removed permanently, so it is never restarted
-        self.starting = asyncio.Lock()  # held while it is looked at whether it is to be started, and started
+        self.starting = asyncio.Lock()  # held across the decision to start the node and the start itself
         self.starts = 0
 
     @property
@@ -76,7 +76,7 @@ class NodeProcess(ServeProcess):
         self.starts += 1
 
     async def ended(self) -> int:
-        """Its exit code, negative for a signal."""
+        """Wait for the process to exit and return its exit code, which is negative for a signal."""
         try:
             return await self.exit_code(STOP_SECONDS_MAX)
         except TimeoutError:
@@ -118,8 +118,8 @@ class Cluster:
             self._access = {"ca_file": keys / "ca.crt", "token": (keys / "root-token").read_text()}
         self.root = Credentials(**self._access)
         self.nodes: dict[str, NodeProcess] = {}
-        self._ever: dict[str, NodeProcess] = {}  # with those that were removed
-        self._number = 0  # of the node that was added last
+        self._ever: dict[str, NodeProcess] = {}  # includes removed nodes
+        self._number = 0  # number of the most recently added node
         self.split_keys: list[str] = []  # of the workloads that span shards
         self._crashed: list[str] = []  # nodes that had already exited when they were killed or stopped
         known_as = {f"n{number}": self.network.addresses(number)[1] for number in range(1, nodes + 1)}
@@ -172,7 +172,7 @@ class Cluster:
 
     @property
     def credentials(self) -> Credentials:
-        """For the workloads."""
+        """The credentials that the workloads use."""
         return Credentials(**self._access)
 
     async def _start_network(self) -> None:
@@ -223,7 +223,7 @@ class Cluster:
         return name
 
     def forget(self, name: str) -> None:
-        """A node that was removed permanently, and is not running."""
+        """Drop a permanently removed node, which must not be running."""
         assert not self.nodes[name].running
         del self.nodes[name]
 
@@ -373,7 +373,7 @@ class Cluster:
         return {name: answer for name, (status, answer) in responses.items() if status == 200}
 
     async def shards(self) -> list[dict[str, Any]]:
-        """Every shard as its leader describes it, by id."""
+        """Return every shard as its leader describes it, sorted by id."""
         newest: dict[int, dict[str, Any]] = {}
         for name, answer in (await self._ask_all("/v1/shards")).items():
             for row in answer if isinstance(answer, list) else ():

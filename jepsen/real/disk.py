@@ -14,15 +14,15 @@ import subprocess
 from pathlib import Path
 
 SIZE_BYTES = 4 << 30
-"""Sparse. A smaller one would count as nearly full from the beginning."""
+"""Size of the sparse image. A node would consider a smaller disk nearly full from the start."""
 COMMAND_SECONDS_MAX = 30
 _EXT4_IOC_SHUTDOWN = 0x8004587D
-_NO_LOG_FLUSH = 2  # not even the journal reaches the disk: what was not synced is lost
+_NO_LOG_FLUSH = 2  # do not flush the ext4 journal either, so unsynced data is lost
 
 
 class Disk:
     def __init__(self, image: Path, path: Path, *, size_bytes: int = SIZE_BYTES) -> None:
-        """Makes and mounts it; the image is sparse. Raises CalledProcessError."""
+        """Create and mount a file system on a sparse image. Raises CalledProcessError."""
         self._image = image
         self.path = path
         path.mkdir(parents=True)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 PORT = 7_400
 ETCD_PORT = 7_410  # of the first etcd listener
 CLIENT = "client"
-"""The name of the source that is none of the nodes."""
+"""The source name for traffic that does not come from a node."""
 
 
 @dataclass(slots=True)
@@ -24,8 +24,8 @@ class Link:
     """The faults that cut this link. It recovers when the last one heals."""
     delay: float = 0.0
     jitter: float = 0.0
-    loss: float = 0.0  # share of packets; where TCP is carried and not made here, of segments that are sent again
-    doubled: float = 0.0  # share of packets that come twice; of datagrams only, where TCP is carried
+    loss: float = 0.0  # fraction of packets lost; proxied TCP is delayed as if retransmitted instead
+    doubled: float = 0.0  # fraction of packets duplicated; does not affect proxied TCP
 
     @property
     def cut(self) -> bool:
@@ -37,14 +37,17 @@ class Link:
 
 
 class Network(ABC):
-    """Start it, add nodes, `open` them when their process runs, change `link(a, b)` while they do."""
+    """The network between nodes.
+
+    Start it, add nodes, `open` each once its process runs, then modify `link(a, b)` to inject faults.
+    """
 
     flags: Sequence[str] = ()
-    """For `kvstore serve`: what a node needs to listen there."""
+    """The `kvstore serve` flags that a node needs to listen on this network."""
     carries_packets = False
     """True if the network forwards IP packets instead of proxying byte streams."""
     operators_from: tuple[str, int] | None = None
-    """The local address from which the harness itself asks nodes; None: any."""
+    """The source address of the harness's administrative requests, or None for any."""
     more_ports: Sequence[int] = ()
     """TCP ports that every node serves besides PORT. Set them before the first node starts."""
 
@@ -56,7 +59,7 @@ class Network(ABC):
 
     @abstractmethod
     async def changed(self) -> None:
-        """To be called after links were changed."""
+        """Apply changes to the links. Call it after modifying one."""
 
     async def heal(self) -> None:
         self._links.clear()
@@ -67,7 +70,7 @@ class Network(ABC):
         """Return the listen and advertised HOST:PORT of the node with this number, counted from 1."""
 
     def before_exec(self, name: str) -> Callable[[], None]:
-        """What a node's process does between fork and exec."""
+        """Return the function that a node's process runs between fork and exec."""
         return lambda: None
 
     @abstractmethod

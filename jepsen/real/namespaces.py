@@ -46,7 +46,7 @@ def leave_mounts() -> None:
 
 
 class NetworkNamespace:
-    """Held open by a descriptor."""
+    """A network namespace, kept alive by a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -72,7 +72,7 @@ class NetworkNamespace:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
     def enter(self) -> None:
-        """This thread is in it from now on. May be called between fork and exec."""
+        """Move the calling thread into this namespace. Safe to call between fork and exec."""
         _check(_libc.setns(self._descriptor, _CLONE_NEWNET), "setns")
 
     def run(self, work: Callable[[], Made]) -> Made:

@@ -14,7 +14,7 @@ NS = 1_000_000_000
 SHORTEST_NS = 2 * NS
 """Shorter gaps are about one election long and are not reported."""
 BREATH_NS = NS // 2
-"""Clients pause between their operations."""
+"""Clients pause between operations, so a gap shorter than this does not end an outage."""
 AFTERMATH_NS = 5 * NS
 """A fault that healed longer ago than this is not blamed for an outage."""
 IGNORED = ("poll", "drain")
@@ -25,7 +25,7 @@ IGNORED = ("poll", "drain")
 class Outage:
     begin_ns: int
     end_ns: int
-    faults: tuple[str, ...]  # that were there, or had been shortly before
+    faults: tuple[str, ...]  # faults active during the outage or shortly before it
 
     @property
     def seconds(self) -> float:
@@ -44,7 +44,7 @@ class Outage:
 
 
 def find(histories: Iterable[History]) -> list[Outage]:
-    """The longest first. The faults are the same in all histories of a run."""
+    """Return the outages, longest first. All histories of a run record the same faults."""
     every = list(histories)
     faults = every[0].annotations if every else []
     operations = [one for history in every for one in history.operations if one.call_ns is not None]

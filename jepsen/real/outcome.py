@@ -21,8 +21,8 @@ class Options:
     nodes: int
     seed: int
     out: Path
-    clients: int  # of each workload
-    rate: float  # operations a second, of each workload
+    clients: int  # per workload
+    rate: float  # operations per second per workload
     faults_at_once: int = 2
     net: str = "proxy"  # or "netns"
     first: Sequence[str] = ()  # faults to inject before the others
@@ -47,8 +47,8 @@ class Outcome:
     judgements: dict[str, Judgement]
     problems: list[str] = field(default_factory=list)
     operations: int = 0
-    counts: dict[str, dict[str, int]] = field(default_factory=dict)  # workload -> "read ok" -> how many
-    strikes: dict[str, FaultStats] = field(default_factory=dict)  # by nemesis: all that were there, struck or not
+    counts: dict[str, dict[str, int]] = field(default_factory=dict)  # workload -> "read ok" -> count
+    strikes: dict[str, FaultStats] = field(default_factory=dict)  # by nemesis, including those never injected
     recovery_seconds: float | None = None
     skipped: dict[str, str] = field(default_factory=dict)
     outages: list[Outage] = field(default_factory=list)

@@ -18,7 +18,7 @@ FAMILIES = (
     (("wipe", "bit-flip", "bad-page", "truncate", "disk-full", "slow-fsync", "failed-fsync", "lost-writes"), "#8a5a00"),
     (("kill", "pause", "restart", "clock"), "#c8243c"),
     (("partition", "flapping", "vanish", "slow", "lossy"), "#8a5fe0"),
-    (("",), "#0f9488"),  # what operators do
+    (("",), "#0f9488"),  # administrative operations
 )
 """Colours by fault name prefix; the first match wins."""
 QUANTILES = ((0.5, "median"), (0.99, "99 %"))
@@ -31,7 +31,7 @@ def available() -> bool:
 
 
 def draw(path: Path, operations: Sequence[Operation], faults: Sequence[Annotation], *, title: str) -> None:
-    """Writes a PNG. Operations without times are not drawn."""
+    """Write the plot as a PNG. Operations without timestamps are omitted."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -23,7 +23,7 @@ FIELDS = (
     "stall_log",
     "stall_state",
 )
-"""Of `struct faults`: doubles, in this order."""
+"""The fields of `struct faults`, in order. All are doubles."""
 COMPILER = "cc"
 BUILD_SECONDS_MAX = 60
 _DOUBLE = struct.Struct("=d")
@@ -36,7 +36,7 @@ def lacking() -> str | None:
 
 class Preload:
     def __init__(self, folder: Path) -> None:
-        """Builds the library. Raises CalledProcessError."""
+        """Build the library. Raises CalledProcessError."""
         self._folder = folder
         self._library = folder / "preload.so"
         self._maps: dict[str, mmap.mmap] = {}

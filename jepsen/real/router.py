@@ -45,14 +45,14 @@ _IFF_TUN = 0x0001
 _IFF_NO_PI = 0x1000
 _SETTINGS = {
     "net/ipv4/ip_forward": "1",
-    "net/ipv4/conf/all/rp_filter": "0",  # a packet that comes back from the detour does not come from where it came
+    "net/ipv4/conf/all/rp_filter": "0",  # packets from the detour would fail the reverse-path check
     "net/ipv4/conf/default/rp_filter": "0",
     "net/ipv6/conf/default/disable_ipv6": "1",
 }
 
 
 class Router(Network):
-    """`home` is the namespace of the harness; `folder` gets the cluster's secret."""
+    """A routed network. `home` is the harness's namespace; the cluster secret is written to `folder`."""
 
     carries_packets = True
     operators_from = (OPERATORS, 0)
@@ -109,7 +109,7 @@ class Router(Network):
         self._addresses[name] = address
 
     def _join(self, other: NetworkNamespace, name: str, number: int, addresses: tuple[str, ...]) -> None:
-        """A veth pair: it has the name on the router's side and is the other's eth0, and way to everywhere."""
+        """Connect `other` by a veth pair: `name` on the router's side, eth0 and the default route on the other."""
         assert self._router is not None
         gateway = f"{NETWORK}.{number}.1"
         self._router.ip(
@@ -128,7 +128,7 @@ class Router(Network):
         """Nothing to do: the kernel tracks the node's sockets."""
 
     def shut(self, name: str) -> None:
-        """The kernel answers for it: what is sent there is reset, connections are refused."""
+        """Do nothing: the kernel resets a dead node's connections and refuses new ones."""
 
     async def close(self) -> None:
         if self._detour >= 0:
@@ -153,7 +153,10 @@ class Router(Network):
             self._rules = wanted
 
     def _rule(self, pair: tuple[str, str], link: Link) -> str | None:
-        """None: the kernel forwards. Operators have another address than clients, so no rule fits what they send."""
+        """Return the routing rule for a link, or None for plain forwarding.
+
+        Operators use a different address from clients, so no rule matches their traffic.
+        """
         source, target = pair
         if link.plain or not self._addresses.keys() >= {source, target}:
             return None
@@ -194,12 +197,12 @@ class Router(Network):
 
     def _back(self, packet: bytes) -> None:
         if self._detour >= 0:
-            with contextlib.suppress(OSError):  # the device is full, or going down: a packet may be lost
+            with contextlib.suppress(OSError):  # drop the packet if the device is full or going down
                 os.write(self._detour, packet)
 
 
 def _open_detour() -> int:
-    """Of the namespace that this thread is in. Raises OSError."""
+    """Open the TUN device in the calling thread's namespace. Raises OSError."""
     for name, value in _SETTINGS.items():
         path = Path("/proc/sys", name)
         if path.exists():

@@ -58,7 +58,7 @@ RETRY_SECONDS = 0.2
 
 class Run:
     def __init__(self, options: Options, say: Callable[[str], None], home: NetworkNamespace | None = None) -> None:
-        """`home`: the namespace that this process is in, if each node is to have one, too."""
+        """`home` is this process's network namespace. If it is given, each node gets its own namespace too."""
         self._options = options
         self._say = say
         rng = random.Random(f"{options.seed} network")
@@ -375,5 +375,5 @@ class Run:
 
 
 def leaves(group: ExceptionGroup[Exception]) -> list[Exception]:
-    """The exceptions themselves, however they are nested."""
+    """Flatten nested exception groups into their leaf exceptions."""
     return [leaf for one in group.exceptions for leaf in (leaves(one) if isinstance(one, ExceptionGroup) else [one])]

@@ -30,12 +30,12 @@ READ_BYTES = 64 * 1024
 HELD_BYTES_MAX = 1 << 20
 DATAGRAMS_HELD_MAX = 4_096
 RESEND_SECONDS = 0.2
-"""What a lost segment costs a TCP connection: its sender's smallest time-out."""
+"""The delay that a lost segment adds to a TCP connection: the minimum retransmission timeout."""
 
 
 @dataclass(slots=True)
 class Port:
-    """Where a node is. `pid` is None while it does not run."""
+    """A node's addresses and sockets. `pid` is None while the node is not running."""
 
     name: str
     listens: tuple[str, int]
@@ -47,19 +47,19 @@ class Port:
 
 @dataclass(slots=True)
 class _Flow:
-    """One direction of a connection. `changed` wakes both its ends: there is more, or there is room."""
+    """One direction of a connection. `changed` wakes both ends when data arrives or buffer space is freed."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     source: str
     target: str
-    held: deque[tuple[float, bytes]] = field(default_factory=deque)  # (loop time at which it is due, bytes)
+    held: deque[tuple[float, bytes]] = field(default_factory=deque)  # (loop time when due, data)
     held_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Switch(Network):
-    """Of loopback addresses that are drawn: two for each node."""
+    """A proxy network on a random loopback subnet, with two addresses per node."""
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ class Switch(Network):
     # -- nodes
 
     async def start(self) -> None:
-        """Each node has a listener of its own."""
+        """Do nothing: each node gets its own listener."""
 
     async def add(self, name: str, *, listens: tuple[str, int], known_as: tuple[str, int]) -> None:
         port = Port(name, listens, known_as)
@@ -104,7 +104,7 @@ class Switch(Network):
             port.servers.append(await asyncio.start_server(partial(self._accept, port, far), host, near, backlog=1_024))
 
     def shut(self, name: str) -> None:
-        """The node's process has ended: connections to it are reset and refused."""
+        """Reset and refuse connections to a node whose process has exited."""
         port = self._ports[name]
         port.pid = None
         while port.servers:
@@ -137,13 +137,13 @@ class Switch(Network):
             finally:
                 far_writer.transport.abort()
         except (OSError, asyncio.CancelledError):
-            pass  # one side is gone, or the switch is closing: either way both ends are cut
+            pass  # one side is gone or the switch is closing; both ends are closed either way
         finally:
             self._tasks.discard(task)
             writer.transport.abort()
 
     async def _carry(self, *flows: _Flow) -> None:
-        """Until one of the directions ends: nobody here half-closes."""
+        """Forward data until either direction ends. Nodes and clients never half-close."""
         tasks = [asyncio.create_task(work) for flow in flows for work in (self._receive(flow), self._deliver(flow))]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -201,7 +201,7 @@ class Switch(Network):
     # -- UDP
 
     def datagram(self, port: Port, data: bytes, sender: tuple[str, int]) -> None:
-        """From the node that listens at `sender` to the one that is known as `port`."""
+        """Forward a datagram from the node that listens at `sender` to the node of `port`."""
         source = self._by_listener.get(sender)
         if source is None:
             return
@@ -222,7 +222,7 @@ class Switch(Network):
         self._send(source, port, data)
 
     def _send(self, source: str, port: Port, data: bytes) -> None:
-        """From the address by which the receiver knows the sender, so that answers come back through here."""
+        """Send from the sender's advertised address, so that replies also pass through the switch."""
         transport = self._ports[source].datagrams
         if transport is not None and not transport.is_closing():
             transport.sendto(data, port.listens)
@@ -237,23 +237,25 @@ class _Datagrams(asyncio.DatagramProtocol):
         self._switch.datagram(self._port, data, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """A node's socket is closed: its process does not run."""
+        """Ignore the error, which means that the target node is not running."""
 
 
 def _prepare(writer: asyncio.StreamWriter) -> None:
-    """No delay; and an abort is a reset: a dead peer's connection does not end politely."""
+    """Set TCP_NODELAY, and make an abort send a reset: a dead peer does not close its connections gracefully."""
     sock: socket.socket = writer.get_extra_info("socket")
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 class _Sockets:
-    """Asks the kernel which socket is at the other end of a local connection (netlink, sock_diag(7)): in one step,
-    where /proc/net/tcp would have to be read as a whole, with thousands of closed connections in it."""
+    """Looks up the socket at the other end of a local connection through netlink (sock_diag(7)).
+
+    This takes one request, whereas /proc/net/tcp would have to be read in full, with thousands of closed connections.
+    """
 
     _REQUEST = struct.Struct("=IHHII BBBxI HH16s16sI8s")
     _ANY = b"\xff" * 8
-    _INODE_AT = 16 + 68  # behind the netlink header, in struct inet_diag_msg
+    _INODE_AT = 16 + 68  # after the netlink header, in struct inet_diag_msg
     _BY_FAMILY = 20
     _NETLINK_SOCK_DIAG = 4
     _ALL_STATES = 0xFFFF_FFFF
@@ -263,7 +265,7 @@ class _Sockets:
         self._netlink.settimeout(1.0)
 
     def inode(self, source: tuple[str, int], target: tuple[str, int]) -> int | None:
-        """Of the socket that is bound at `source` and connected with `target`; None if there is none any more."""
+        """Return the inode of the socket bound to `source` and connected to `target`, or None if it is gone."""
         source_port, target_port = (socket.htons(port) for port in (source[1], target[1]))
         request = self._REQUEST.pack(
             self._REQUEST.size, self._BY_FAMILY, 1, 0, 0,  # length, type, NLM_F_REQUEST, sequence, to the kernel

@@ -29,7 +29,7 @@ class Served(asyncio.Transport):
         self._protocol = protocol
         self._closing = False
         self._paused = False
-        self._waiting: list[bytes] = []  # while reading is paused
+        self._waiting: list[bytes] = []  # data received while reading is paused
         stream.on_message_at_server = self._on_bytes
         stream.on_end_at_server = self.abort
         protocol.connection_made(self)
@@ -87,7 +87,7 @@ class Served(asyncio.Transport):
 
 
 def accept(runner: web.AppRunner, stream: Stream) -> None:
-    """A connection for the runner's application."""
+    """Serve an incoming stream with the runner's application."""
     server = runner.server
     assert server is not None
     Served(stream, server())
@@ -244,7 +244,7 @@ async def exchange(
 
 
 async def request(*arguments: Any, **options: Any) -> tuple[int, bytes]:
-    """(status, body) of `exchange`."""
+    """Like `exchange`, but return only (status, body)."""
     status, _, body = await exchange(*arguments, **options)
     return status, body
 

@@ -27,7 +27,7 @@ class Chance:
         self._names: dict[object, int] = {}
 
     def of(self, name: object, salt: int = 0) -> float:
-        """`name`: a string or a tuple of them."""
+        """Hash the seed, time, `name` and `salt` to a number in [0, 1). `name` is a string or a tuple of strings."""
         number = self._names.get(name)
         if number is None:
             number = self._names[name] = crc32(repr(name).encode())

@@ -26,7 +26,7 @@ _OWNER: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process
 
 
 class NothingToWaitFor(Exception):
-    """Every task waits, and no timer is set."""
+    """Every task is blocked and no timer is pending."""
 
 
 class Process:
@@ -77,7 +77,7 @@ class NumberedTask(asyncio.Task[Any]):
     def __init__(
         self, coroutine: Coroutine[Any, Any, Any], number: int, owner: Process | None, **arguments: Any
     ) -> None:
-        self._number = number  # before anything puts the task into a set
+        self._number = number  # must be set before the task is added to any set
         self.owner = owner
         super().__init__(coroutine, **arguments)
 
@@ -139,7 +139,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     simulated = True  # workers then start no watchdog, and measure no real time
     get_debug = staticmethod(bool)  # returns False; called by every future and task
 
-    _ready: deque[Any]  # of the base class: handles
+    _ready: deque[Any]  # the base class's queue of handles
     _closed: bool
     _stopping: bool
 
@@ -147,7 +147,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.complaints: list[dict[str, Any]] = []
         self.excused: list[BaseException] = []  # handled, though they may still reach the loop
-        self.suspended: dict[Process, None] = {}  # those that are paused or dead
+        self.suspended: dict[Process, None] = {}  # paused or dead processes
         self._now = 1_000.0
         self._timers: list[tuple[float, int, Any]] = []  # timer handles
         self._timer_count = 0
@@ -289,7 +289,7 @@ def simulate(body: Coroutine[Any, Any, None]) -> None:
         loop.run_until_complete(body)
         left = [task for task in asyncio.all_tasks(loop) if not task.done()]
         assert not left, f"tasks left behind: {left}"
-        loop.run_until_complete(asyncio.sleep(0))  # callbacks that were scheduled last
+        loop.run_until_complete(asyncio.sleep(0))  # run the remaining callbacks
         assert not loop.complaints, loop.complaints
     finally:
         loop.end()

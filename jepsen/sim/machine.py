@@ -1,4 +1,4 @@
-"""A simulated machine: a disk, clocks, and the node that runs on it now, if any does.
+"""A simulated machine: a disk, clocks, and the node currently running on it, if any.
 
 Invariant: the disk and the clocks outlive the processes.
 """
@@ -62,7 +62,7 @@ class Machine:
 
     @property
     def serves(self) -> bool:
-        """Whether it has started, and is neither paused nor stopped."""
+        """Whether the node has finished starting and is neither paused nor stopped."""
         process, starting = self.process, self.starting
         if process is None or process.paused or self.stopped or starting is None or not starting.done():
             return False

@@ -84,7 +84,7 @@ class Network:
         return self._hosts.get(address)
 
     def end(self, host: Host) -> None:
-        """The process is dead: its machine resets its connections, and refuses new ones."""
+        """Reset the connections of a dead process and refuse new ones, as its kernel would."""
         if self._hosts.get(host.address) is host:
             del self._hosts[host.address]
         for stream in list(host.streams):
@@ -149,7 +149,7 @@ class Network:
     # -- questions
 
     async def ask(self, source: str, address: str, path: str, body: Any, *, seconds: float) -> Any:
-        """Raises Unavailable when there is no answer in time, and the KVError that the other side raises."""
+        """Send a request and return the response. Raises Unavailable on timeout, or the peer's KVError."""
         try:
             async with asyncio.timeout(max(0.0, seconds)):
                 target = await self.reach(source, address)

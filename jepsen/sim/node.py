@@ -113,7 +113,7 @@ class SimNode(Node):
 
     @property
     def has_begun(self) -> bool:
-        """Whether it is on the network."""
+        """Whether the node is attached to the network."""
         return self._host_on_network is not None
 
     @property

@@ -28,7 +28,7 @@ SECONDS_MIN = 0.5
 
 @dataclass(slots=True)
 class Shrunk:
-    result: Result  # of the smallest plan that fails
+    result: Result  # result of the smallest failing plan
     before: Plan
     runs: int
 
@@ -74,7 +74,7 @@ class Shrinker:
             return True
         return False
 
-    # -- what is tried; each says whether something could go
+    # -- shrinking passes; each returns whether it removed anything
 
     def _shorten(self) -> bool:
         plan = self._best.plan

@@ -3,7 +3,7 @@
 Invariant: a run passes only with valid histories and no unexpected exit, unhandled exception or invariant violation.
     The healed cluster must also complete the final operations within PROGRESS_SECONDS_MAX, accept a write in each
     shard, converge, and stop without leaking a task. A plan with permanent faults also demands progress under them,
-    before the final operations and while the workloads go on.
+    before the final operations and while the workloads keep running.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Result:
     plan: Plan
     valid: bool | None
     operations: int
-    faults: Mapping[str, int]  # that took effect, by name
+    faults: Mapping[str, int]  # number of faults that took effect, by name
     seconds: float  # simulated time
     processor_seconds: float
     problems: list[str] = field(default_factory=list)

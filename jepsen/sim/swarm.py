@@ -43,7 +43,7 @@ class Swarm:
     of_workloads: tuple[str, ...] = ()  # the workloads to draw from
     of_nemeses: tuple[str, ...] = ()
     small_buffers: bool = False  # see buffers.py
-    eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still at work
+    eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still active
     reshards: bool = False  # RESHARDING faults run throughout, in a slot of their own
     permanent: tuple[str, ...] = ()  # the faults to draw from for the progress phase; without any, there is none
 

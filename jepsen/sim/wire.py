@@ -89,7 +89,7 @@ class SimConnection:
 
 
 async def dial(network: Network, address: str, caller: Host | None = None) -> SimConnection:
-    """A client's connection, or (`caller`) a node's. Raises ConnectionLost."""
+    """Open a connection from a client, or from the node `caller`. Raises ConnectionLost."""
     source = CLIENTS if caller is None else caller.node
     try:
         host = await network.reach(source, address)

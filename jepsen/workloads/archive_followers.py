@@ -105,7 +105,7 @@ class Followers:
         self._followers[-1].calls_left = self.rng.randint(0, CALLS_BEFORE_KILL_MAX)
 
     async def second(self) -> None:
-        """The first follower stalls in a call to the bucket, and later goes on as if it still owned the archive."""
+        """Add a second follower. The first may stall in a bucket call, then resume as if it still owned the archive."""
         self._followers[-1].stall_seconds = self.rng.choice((0.0, self.rng.uniform(*HARM_SECONDS)))
         self.has_rivals = True
         self._followers.append(_Following(self))

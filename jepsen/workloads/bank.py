@@ -14,7 +14,7 @@ from kvstore.operations import Found
 ACCOUNTS = 8
 BALANCE = 100
 GONE = -1
-"""Stands for an account that is not there: nobody deletes one."""
+"""The balance reported for a missing account. The workload never deletes one."""
 
 
 class Bank(Workload):
@@ -68,7 +68,7 @@ class Bank(Workload):
 
 
 async def _read(client: Client, accounts: Sequence[int]) -> list[Found | None]:
-    """In one step."""
+    """Read the accounts atomically, in one batch."""
     batch = client.batch()
     for account in accounts:
         batch.get(name_of(account))

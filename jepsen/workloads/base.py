@@ -29,7 +29,7 @@ from kvstore.client import Client
 
 CHECK_SECONDS_MAX = 120.0
 COMPLAINTS_SHOWN_MAX = 20
-"""On a page, each beside all operations of the history."""
+"""Limit per report page, where each complaint is shown with all operations of the history."""
 
 
 @dataclass(slots=True)
@@ -149,7 +149,7 @@ class Workload:
         raise NotImplementedError
 
     def final(self) -> Sequence[Op]:
-        """What is read at the end, when all faults are healed."""
+        """Return the reads to run at the end, after all faults are healed."""
         return ()
 
     def judge(self, history: History) -> Judgement:

@@ -192,7 +192,7 @@ class EtcdRenewer:
             client.close()
 
     async def renew(self, lease: int) -> None:
-        """One node's word that the lease has ended outweighs the others' answers. Raises KVError."""
+        """Renew through every node. LeaseNotFound from one overrides the other responses. Raises KVError."""
         errors = await asyncio.gather(*(self._through(node, lease) for node in self._access.nodes()))
         for kind in (LeaseNotFound,) if None in errors else (LeaseNotFound, Overloaded, Timeout, KVError):
             for error in errors:

@@ -23,7 +23,7 @@ CHANGES_PER_KEY = 120
 
 
 class Growing(Workload):
-    """One JSON value a key, changed by one function."""
+    """Base class of the workloads that keep one JSON value per key and update it with a single function."""
 
     read = "read"
     change = "add"
@@ -47,14 +47,14 @@ class Growing(Workload):
         return Op(self.change, self._keys[place], self.argument(self._count))
 
     def argument(self, number: int) -> Any:
-        """Of the change with this number."""
+        """Return the argument of the change with this number."""
         return number
 
     def final(self) -> Sequence[Op]:
         return [Op(self.read, key) for key in range(self._newest)]
 
     async def update(self, client: Client, op: Op, change: Callable[[Any], Any]) -> Any:
-        """The new value, once it is written on the value that it was made from. Raises KVError."""
+        """Read the value, write its successor with compare-and-set, and return the new value. Raises KVError."""
         key = f"{self.name}/{op.key}"
         record = await client.get_record(key)
         new = change(None if record is None else msgspec.json.decode(record.value))
@@ -74,7 +74,7 @@ class Growing(Workload):
 
 
 class Set(Growing):
-    """Elements are added and must all be there; one is never there twice."""
+    """Adds elements to sets. Every added element must be present exactly once."""
 
     name = "set"
     model = "set"
@@ -86,7 +86,7 @@ class Set(Growing):
         return op.value
 
     def judge(self, history: History) -> Judgement:
-        """By an order of all operations, and by what became of each element: the counts say what went wrong."""
+        """Check linearizability, and count the outcome of each element to show what went wrong."""
         judgement = super().judge(history)
         counts = set_check.count(history)
         if not counts.valid:
@@ -97,7 +97,7 @@ class Set(Growing):
 
 
 class Counter(Growing):
-    """`incr` answers the sum after it."""
+    """Increments counters. `incr` returns the new sum."""
 
     name = "counter"
     model = "counter"

@@ -16,7 +16,7 @@ from kvstore.base.errors import KVError, Timeout
 from kvstore.client import Client
 
 FOLDERS = 5
-"""A shard may be cut between them."""
+"""Number of key prefixes. A shard may be split between them."""
 SENDINGS_MAX = 4
 
 
@@ -47,7 +47,7 @@ class Idempotence(OverRest):
         return revisions
 
     async def _put(self, node: str, number: int) -> int | None:
-        """The revision that is answered, None if none is."""
+        """Send the put and return its revision, or None on error."""
         path = f"/v1/kv/default/idempotence%2F{number % FOLDERS}%2F{number}"
         try:
             answer = await self.send_to(node, "PUT", path, b"1", {"Idempotency-Key": f"put-{number}"})
@@ -81,7 +81,7 @@ def _different(puts: Sequence[Operation]) -> Iterator[Complaint]:
 
 
 def _repeated(read: Operation, puts: Sequence[Operation]) -> Iterator[Complaint]:
-    """`puts`: all to the folder that was read."""
+    """Report puts that were repeated or lost. `puts` holds all puts to the folder that was read."""
     assert isinstance(read.output, tuple)
     changes = dict(read.output)
     for put in puts:

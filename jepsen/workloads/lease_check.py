@@ -67,7 +67,7 @@ def unanswered_renewals(ttl: float, calls: Sequence[Call]) -> Sequence[Call]:
 
 
 def violation(ttl: float, calls: Sequence[Call]) -> str | None:
-    """Say if the lease ended early or came back."""
+    """Describe the violation if the lease ended early or came back, else return None."""
     safe_until, ended, revoked = 0.0, False, False
     attached = set()
     for call in calls:

@@ -32,7 +32,7 @@ from kvstore.client import Client
 from kvstore.operations.leases import home_key
 
 JUDGED_SECONDS = 20.0
-"""How long the probes go on after SETTLE_SECONDS, besides the `flush_delay`."""
+"""How long the probes continue after SETTLE_SECONDS, in addition to the `flush_delay`."""
 START_SECONDS_MAX = 60.0
 POLL_SECONDS = 1.0
 POLL_SECONDS_MAX = 3.0  # a later answer to /readyz is no answer, as for a load balancer

@@ -19,12 +19,12 @@ from kvstore.base.errors import Conflict, KVError
 from kvstore.client import Contention
 
 READS = frozenset({"read", "scan", "history", "ttl", "poll", "drain"})
-"""Operations that change nothing."""
+"""Read-only operations."""
 
 
 @dataclass(slots=True)
 class Op:
-    """What a client is to do. Values are JSON."""
+    """An operation for a client to run. Values are JSON."""
 
     f: str
     key: Any = None
@@ -33,7 +33,7 @@ class Op:
 
 @dataclass(slots=True)
 class Refused:
-    """An answer that says: not done, because the value was `observed` instead."""
+    """The result of an operation that was rejected because the value was `observed`."""
 
     observed: Any
 
@@ -44,7 +44,7 @@ Apply = Callable[[Op], Awaitable[Answer]]
 
 class Recorder:
     def __init__(self, to: Path | IO[bytes], *, clock: Callable[[], int] = time.monotonic_ns, **header: object) -> None:
-        """`clock`: ns that only rise."""
+        """`clock` returns monotonic nanoseconds."""
         self._file: IO[bytes] = to.open("wb", buffering=0) if isinstance(to, Path) else to
         self._clock = clock
         self._writer = HistoryWriter(self._file, **header)
@@ -54,7 +54,7 @@ class Recorder:
         self.faults: Counter[str] = Counter()
 
     def now(self) -> int:
-        """ns since the beginning."""
+        """Return the nanoseconds since recording began."""
         return self._clock() - self._began
 
     def process(self) -> int:

@@ -66,13 +66,16 @@ class Register(Workload):
         return [Op("read", key) for key in range(self._newest)]
 
     def name_of(self, key: int) -> str:
-        """Spread over the key space, so that shards that were split share the load."""
+        """Hash the key over the key space, so that the load is spread across shards after splits."""
         return f"{self.name}/{key * 2_654_435_761 % (1 << 32):08x}"
 
 
 class RegisterRest(Register, OverRest):
-    """A revision is an ETag, a compare-and-set a condition: by revision (`If-Match`, `If-None-Match`) or by value. Some
-    writes carry an Idempotency-Key and are sent again, as its holder may; the others are sent once."""
+    """The register workload over REST.
+
+    Revisions are ETags. A compare-and-set is conditional on the revision (`If-Match`, `If-None-Match`) or on the value.
+    Some writes carry an Idempotency-Key and may be retried; the others are sent once.
+    """
 
     name = "register-rest"
 
@@ -94,7 +97,7 @@ class RegisterRest(Register, OverRest):
             return await self._cas(path, op)
         except Conflict as error:
             observed = None if error.detail is None else int(error.detail["value"])
-            if observed == op.value[0]:  # it is the expected value again, at another revision
+            if observed == op.value[0]:  # the expected value, but rewritten at another revision
                 raise NotDone(f"late: {error.message}") from None
             return Refused(observed)
 
@@ -110,7 +113,7 @@ class RegisterRest(Register, OverRest):
         return op.value
 
     async def _found(self, path: str) -> tuple[int | None, str]:
-        """Value and ETag. A read may be repeated; one that is not answered has no effect."""
+        """Return the value and its ETag. A read has no effect, so it is retried and its failure is definite."""
         try:
             answer = await self.send("GET", path, times=SENDINGS_MAX)
         except NotFound:

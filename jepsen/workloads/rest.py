@@ -24,7 +24,7 @@ SECONDS_MAX = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """`headers` by lower-case names."""
+    """An HTTP response. Header names are in lower case."""
 
     status: int
     headers: Mapping[str, str]
@@ -32,7 +32,7 @@ class Answered:
 
 
 class OverRest(Workload):
-    """Its clients send to whichever node, at HOST:PORT, that `endpoints` has; whoever runs it sets them."""
+    """Base class of the REST workloads. Clients send to any HOST:PORT in `endpoints`, which the runner sets."""
 
     administers = False
     """Whether its `credentials` are root's."""
@@ -52,7 +52,7 @@ class OverRest(Workload):
             headers=self.credentials.headers(),
             timeout=aiohttp.ClientTimeout(total=SECONDS_MAX),
         )
-        self._http._retry_connection = False  # no public way to say so; a node is not asked twice without our knowing
+        self._http._retry_connection = False  # disable aiohttp's silent retry; there is no public option
 
     async def close(self) -> None:
         if self._http is not None:
@@ -79,7 +79,7 @@ class OverRest(Workload):
                     raise type(error)(error.message, definite=not maybe_done) from None
             except KVError as error:
                 if isinstance(error, Conflict) or not maybe_done:
-                    raise  # a conflict is the first sending's answer, or nothing was done before it
+                    raise  # a conflict repeats the first attempt's result; otherwise nothing was applied earlier
                 raise Timeout(f"an earlier attempt may have been applied; last error: {error.message}") from None
         raise AssertionError("nothing was sent")
 

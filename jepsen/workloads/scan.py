@@ -17,17 +17,19 @@ from kvstore.client import Client
 
 PREFIX = "scan/"
 KEYS_AT_ONCE = 3_000
-"""Are drawn; then others, maybe some of them again."""
+"""Number of keys drawn per batch. A later batch may repeat keys of an earlier one."""
 NUMBERS = range(1, 100_000)
 WIDTH_MAX = 30_000
-"""Of a range that is deleted: it mostly reaches over several shards, and leaves enough to be scanned."""
+"""Maximum width of a deleted range. Most ranges span several shards but leave enough keys to scan."""
 IN_FLIGHT_SECONDS_MAX = 60.0
-"""A delete may wait so long in a connection or a node that is cut off or paused, after its client has given it up. What
-is put later is not taken away by it: a log that lacks it at the put will never have it."""
+"""How long a delete may linger in a connection, or in a partitioned or paused node, after its client gave up.
+
+It cannot remove a key that is put later than that: a log that lacks the delete at the put will never contain it.
+"""
 
 
 class Scan(Workload):
-    """Puts, deletes of ranges, scans of all, forward and reverse, by pages. Some 200 keys are there at a time."""
+    """Puts, range deletes and paginated full scans, forward and reverse. About 200 keys exist at a time."""
 
     name = "scan"
     promise = "free of missing, duplicate and deleted keys"
@@ -63,15 +65,18 @@ class Scan(Workload):
         return [Op("scan", None, "forward"), Op("scan", None, "reverse")]
 
     def judge(self, history: History) -> Judgement:
-        """A key whose put had returned before the scan began must be there, unless a delete of it may have been done by
-        then; one whose put had not begun, or that had been deleted since its put returned, must not."""
+        """Check each scan against the puts and deletes.
+
+        A key must be present if its put returned before the scan began, unless a delete may have removed it by then. It
+        must be absent if its put had not begun, or if it was deleted after its put returned.
+        """
         done = [one for one in history.operations if one.outcome is not Outcome.FAILED]
         deletes = [one for one in done if one.f == "delete"]
         lives: dict[Value, list[Life]] = {}
         for put in (one for one in done if one.f == "put"):
             lives.setdefault(put.input, []).append(Life.of(put, deletes))
         coming = sorted((life for of_key in lives.values() for life in of_key), key=lambda life: -life.put.ret)
-        there: list[Life] = []  # of each scan only these are asked for, however many there have ever been
+        there: list[Life] = []  # the keys that the current scan must contain, so that old keys are not rechecked
         scans = [one for one in done if one.f == "scan" and one.known]
         complaints: list[Complaint] = []
         for scan in scans:
@@ -89,15 +94,15 @@ def name_of(number: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """Of a key, from one put of it on. Positions in the order of events, as in Operation."""
+    """The lifetime of a key, starting at one put. Positions refer to the event order, as in Operation."""
 
     put: Operation
-    threatened: int  # where the first delete was called that may have taken it away; NEVER
-    killer: Operation | None  # the delete that was called after the put had returned, and returned first
+    threatened: int  # call position of the first delete that may have removed the key, or NEVER
+    killer: Operation | None  # the first delete to return among those called after the put returned
 
     @classmethod
     def of(cls, put: Operation, deletes: Sequence[Operation]) -> Life:
-        """`deletes`: all, in the order of their calls."""
+        """`deletes` holds all deletes, in call order."""
         assert put.call_ns is not None
         threatened, killer = NEVER, None
         earliest_ns = put.call_ns - int(IN_FLIGHT_SECONDS_MAX * 1e9)
@@ -123,7 +128,7 @@ def _covers(delete: Operation, number: Value) -> bool:
 
 
 def _complaints(scan: Operation, by_key: Mapping[Value, Sequence[Life]], there: Sequence[Life]) -> Iterator[Complaint]:
-    """`there`: those whose put had returned before, and that no delete threatened then."""
+    """Check one scan. `there` holds the keys put before it began that no delete could have removed by then."""
     keys, the_scan = scan.output, f"the scan at line {scan.line}"
     assert isinstance(keys, tuple)
     if list(keys) != sorted(set(keys), reverse=scan.input == "reverse"):

@@ -16,7 +16,7 @@ STALENESS_SECONDS = (0.5, 1.0, 3.0)
 
 
 class Stale(Workload):
-    """Each write of a key is a larger number; a read says how old its answer may be."""
+    """Bounded-staleness reads. Writes use increasing numbers, and each read sets the maximum age of its result."""
 
     name = "stale"
     promise = "within the staleness bound"
@@ -46,7 +46,7 @@ class Stale(Workload):
         return [Op("read", key, max(STALENESS_SECONDS)) for key in range(KEYS)]
 
     def judge(self, history: History) -> Judgement:
-        """By the clock of this process, in which all clients run."""
+        """Check the staleness of the reads against the clock of this process, which runs all clients."""
         complaints: list[Complaint] = []
         reads = [one for one in history.operations if one.f == "read" and one.known]
         for key in range(KEYS):
@@ -56,8 +56,11 @@ class Stale(Workload):
 
 
 def _judge_key(reads: Sequence[Operation], writes: Sequence[Operation]) -> list[Complaint]:
-    """Concurrent writes may be done in another order than they are numbered in, so only a write that began after
-    another one had returned is newer for certain."""
+    """Check the reads of one key.
+
+    Concurrent writes may be applied out of numeric order, so a write is certainly newer than another only if it began
+    after the other returned.
+    """
     complaints = []
     by_value = {write.input: write for write in writes}
     for read in reads:
@@ -66,7 +69,7 @@ def _judge_key(reads: Sequence[Operation], writes: Sequence[Operation]) -> list[
         assert read.call_ns is not None
         value, _, age = read.output
         took = (read.ret_ns or read.call_ns) - read.call_ns
-        if age > read.input + took / 1e9:  # a round that began after the call is fresh enough, however long it took
+        if age > read.input + took / 1e9:  # a round begun after the call is fresh enough, however long it took
             complaints.append(Complaint(f"the read at line {read.line} reports an age of {age} s", [read]))
         seen = by_value.get(value)
         if value and seen is None:
@@ -87,7 +90,7 @@ def _judge_key(reads: Sequence[Operation], writes: Sequence[Operation]) -> list[
 
 
 def _backwards(reads: Sequence[Operation]) -> list[Complaint]:
-    """A revision has one value."""
+    """Check that each revision has one value, and that successive revisions do not repeat a written value."""
     first: dict[int, Operation] = {}  # by revision
     complaints = []
     for read in reads:

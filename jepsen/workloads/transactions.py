@@ -22,9 +22,9 @@ from kvstore.operations import Found
 
 GROUPS = ("append", "append-too")
 LISTS_AT_ONCE = 3
-"""Of each group: few, so that transactions meet."""
+"""Lists per group. The number is small so that transactions conflict."""
 APPENDS_PER_LIST = 60
-"""Then another list takes its place: each append writes the list as a whole."""
+"""A list is replaced after this many appends, because each append rewrites the whole list."""
 STEPS_MAX = 4
 
 Step = list[Any]  # ["r", key, null or list] or ["append", key, value]
@@ -64,7 +64,7 @@ class Append(Workload):
         return await commit_batch(client, op.value, before)
 
     def final(self) -> Sequence[Op]:
-        """Each list that was appended to is read once more."""
+        """Read every list that was appended to."""
         return [Op("txn", None, [["r", key, None]]) for key in sorted(self._appends)]
 
     def judge(self, history: History) -> Judgement:
@@ -108,7 +108,7 @@ async def commit_batch(client: Client, steps: list[Step], before: dict[str, Foun
 
 
 def _answer(steps: list[Step], seen: dict[str, list[Any]]) -> list[Step]:
-    """A batch first reads, then writes: what the transaction has appended before it reads is added here."""
+    """Build the completed steps. A batch reads before it writes, so add its own earlier appends to each read."""
     own: dict[str, list[Any]] = {}
     answer: list[Step] = []
     for f, key, value in steps:
@@ -121,7 +121,7 @@ def _answer(steps: list[Step], seen: dict[str, list[Any]]) -> list[Step]:
 
 
 async def _read(client: Client, keys: Sequence[str]) -> dict[str, Found | None]:
-    """In one step."""
+    """Read the keys atomically, in one batch."""
     if not keys:
         return {}
     batch = client.batch()

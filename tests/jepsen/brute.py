@@ -1,7 +1,7 @@
-"""A second, dumb checker, and small random histories to compare with it.
+"""A brute-force reference checker, and small random histories to compare the real checker with it.
 
-The checker tries every order, and every subset of the unknown operations: no memory, no pruning, no parts. It shares
-with the real one nothing but the models' `initial` and `step`.
+It tries every order and every subset of the unknown operations, without memoisation, pruning or partitioning. It shares
+only the models' `initial` and `step` with the real checker.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from jepsen.checker.model import ILLEGAL, Model, State
 
 
 def linearizable(model: Model, operations: Sequence[Operation]) -> bool:
-    """Whether some order of all answered operations, and of any of the unknown ones, is legal and keeps real time."""
+    """Whether the completed operations, plus any subset of the unknown ones, have a legal real-time order."""
     asked = [
         one
         for one in operations
@@ -39,14 +39,15 @@ def _extends(model: Model, states: dict[Value, State], left: list[Operation]) ->
 
 
 READS = ("read", "get", "contains")
-"""What has no effect: without an answer it says nothing."""
+"""Operations without an effect. With an unknown outcome they carry no information."""
 Apply = Callable[[dict[Value, State], str, Value, Value], Value]
 
 
 class Recorder:
-    """Runs a made-up object with concurrent clients and records what they would have: the history is linearizable.
+    """Records a linearizable history by running concurrent clients against a simulated object.
 
-    Each step one client calls, takes effect or returns. A call may lose its answer, before or after its effect.
+    In each step, one client's operation is called, takes effect or returns. A response may be lost before or after the
+    operation takes effect.
     """
 
     def __init__(self, rng: random.Random, *, clients: int, lost: float) -> None:
@@ -102,18 +103,18 @@ class Recorder:
 
 
 DECLINED = "declined"
-"""The answer of an operation that did nothing and saw nothing."""
+"""The result of an operation that had no effect and observed nothing."""
 
 
 class Refused:
-    """The answer of an operation that saw () or (value,) and did nothing."""
+    """The result of an operation that had no effect and observed () or (value,)."""
 
     def __init__(self, *seen: Value) -> None:
         self.seen = seen
 
 
 def spoiled(rng: random.Random, history: History, answers: Callable[[Operation], Sequence[Value]]) -> None:
-    """Changes one answer to another one that could have been given to another client."""
+    """Replace the result of one operation with another plausible result."""
     known = [one for one in history.operations if one.known and answers(one)]
     if known:
         one = rng.choice(known)

@@ -12,7 +12,7 @@ RECORD = b"\x00key-1\x00[12,345,6,78]\x00"
 
 
 class Nodes:
-    """What an attack asks a cluster."""
+    """A fake cluster with only the interface that an Attack uses."""
 
     def __init__(self, folder: Path, count: int) -> None:
         self.names = [f"n{number}" for number in range(1, count + 1)]
@@ -24,7 +24,7 @@ class Nodes:
                 (folder / name / part / "data.mdb").write_bytes(b"page" * 100 + RECORD * 3)
         self.rows: list[dict[str, Any]] = []
         self.document: dict[str, Any] = {}
-        self.role = "follower"  # of all replicas, as nodes tell it
+        self.role = "follower"  # the role that nodes report for every replica
 
     async def shards(self) -> list[dict[str, Any]]:
         return self.rows
@@ -36,7 +36,7 @@ class Nodes:
 
 
 class Linked(Network):
-    """Links that carry nothing."""
+    """A fake network whose links carry no traffic."""
 
     async def changed(self) -> None: ...
     def addresses(self, number: int) -> tuple[str, str]:

@@ -15,7 +15,7 @@ Call = tuple[str, Value, Value]
 
 @dataclass
 class Kind:
-    """How histories of one model are made up."""
+    """How to generate histories for one model."""
 
     call: Callable[[random.Random, int], Call]
     apply: Callable[[dict[Value, Value], str, Value, Value], Value]
@@ -37,7 +37,7 @@ def _unique_call(rng: random.Random, number: int) -> Call:
 
 
 def _few_values_call(rng: random.Random, number: int) -> Call:
-    """Many ways to make the same value: nothing may be concluded from who wrote it."""
+    """Use only two values, so that the checker cannot infer the writer from a value."""
     f = rng.choice(["read", "write", "write", "cas"])
     return f, "a", (rng.randrange(2), rng.randrange(2)) if f == "cas" else rng.randrange(2) if f == "write" else None
 
@@ -166,7 +166,7 @@ def _lock_call(rng: random.Random, number: int) -> Call:
 
 
 def _lock_apply(states: dict[Value, Value], f: str, key: Value, value: Value) -> Value:
-    """A lock that gives every fourth caller what it asks for, whatever it holds."""
+    """A faulty lock that grants every fourth request regardless of its state."""
     count = states.get("count", 0)
     assert isinstance(count, int)
     states["count"] = count + 1
@@ -223,7 +223,7 @@ KINDS = {
 def made_up(
     kind: Kind, rng: random.Random, *, calls: tuple[int, int] = (2, 8), clients: tuple[int, int] = (2, 5)
 ) -> History:
-    """Ranges are [from, to)."""
+    """Generate a random history, possibly with one wrong result. `calls` and `clients` are half-open ranges."""
     todo = [kind.call(rng, number) for number in range(rng.randrange(*calls))]
     recorder = Recorder(rng, clients=rng.randrange(*clients), lost=rng.choice([0.0, 0.1, 0.3]))
     history = recorder.record(todo, kind.apply)

@@ -13,7 +13,7 @@ MS = 1_000_000
 
 
 def history(*steps: tuple[Any, ...]) -> History:
-    """Each step: (process, type, f, key, value[, ms])."""
+    """Build a history from steps of the form (process, type, f, key, value[, ms])."""
     return pair(_events(steps))
 
 

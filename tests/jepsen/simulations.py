@@ -21,7 +21,7 @@ from jepsen.sim.workloads import SIMULATED
 
 
 def in_cluster(body: Callable[[SimCluster, Attack], Awaitable[None]], *, seed: int = 1) -> None:
-    """Runs it on three nodes that have founded their cluster; afterwards all must be whole."""
+    """Run `body` on a bootstrapped three-node cluster, then check that the cluster is healthy."""
     loop = VirtualLoop()
     drawn = swarm.draw(seed, ("register",), ())
     options = dataclasses.replace(drawn, nodes=3, loss=0.0, election_ms=1_000, tick_ms=50, heartbeat_ms=100)
@@ -49,7 +49,7 @@ async def write(cluster: SimCluster, count: int) -> None:
 
 
 async def flushed(cluster: SimCluster) -> None:
-    """What was applied by now is on each node's disk, whatever puts a flush off."""
+    """Force every node to flush its applied state to disk, even if it would defer the flush."""
     await asyncio.sleep(5.0)
     for machine in cluster.machines.values():
         assert machine.node is not None

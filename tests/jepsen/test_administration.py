@@ -34,11 +34,11 @@ from jepsen.workloads.recorder import Recorder
 
 NODES = 5
 FLAGS = ("--flush-interval-ms", "500")
-"""What was removed is deleted after some flushes."""
+"""Flush often, because removed data is deleted only after a few flushes."""
 CLIENTS = 3
 STEPS = ("split", "split", "merge", "merge", "move", "transfer", "membership", "drain", "lose-node", "kill-placement")
 TRIES = 150
-"""A driver that dies may leave learners, which are given half a minute, and hinder merges for so long."""
+"""A crashed placement driver may leave learners behind, which block merges for their 30 s grace period."""
 TRY_SECONDS = 0.25
 FAULT_SECONDS = 1.0
 STEP_SECONDS_MAX = 60.0
@@ -79,7 +79,7 @@ class Changes:
         assert not self.cluster.errors()
 
     async def cut(self) -> None:
-        """A few shards to begin with."""
+        """Create a few shards to start with."""
         for key in keys_to_cut_at(self.rng)[:3]:
             status, _ = await self.cluster.ask("n1", "/v1/shards/2/split", method="POST", body={"at": key})
             assert status in (200, 400), "400: the key is another shard's by now"
@@ -92,7 +92,7 @@ class Changes:
                 process = await recorder.run(process, workload.next(), lambda op: workload.apply(client, op))
                 await asyncio.sleep(self.rng.uniform(0.0, 0.1))
 
-    # -- what is done
+    # -- actions
 
     async def step(self, kind: str) -> None:
         nemesis = NEMESES[kind](self.attack)
@@ -117,11 +117,11 @@ class Changes:
         raise AssertionError(f"{nemesis.name} finds nothing to do")
 
     async def kill_placement(self, nemesis: Nemesis) -> None:
-        """While it carries out a drain, which the next one has to end."""
+        """Kill the placement driver during a drain, which its successor must finish."""
         drain = NEMESES["drain"](self.attack)
         drained = str(await self.inject(drain))
         while not await self.works():
-            if await self.is_empty(drained):  # a node that has just joined has nothing to give up; others may be quick
+            if await self.is_empty(drained):  # a new node has no replicas to drain, and others may drain quickly
                 await drain.heal()
                 self.done.pop()
                 drained = str(await self.inject(drain))
@@ -142,10 +142,10 @@ class Changes:
     async def drained(self, name: str) -> None:
         await until(partial(self.is_empty, name), seconds=STEP_SECONDS_MAX, what=f"{name} has no replica any more")
 
-    # -- what must hold
+    # -- checks
 
     async def look(self) -> None:
-        """Each answer is what a node has applied at one moment."""
+        """Poll the nodes for overlapping shards. Each response is one node's applied state at one instant."""
         while not self.stopped:
             for name in self.cluster.running:
                 status, rows = await self.cluster.ask(name, "/v1/shards") if name in self.cluster.nodes else (0, None)
@@ -155,7 +155,7 @@ class Changes:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def is_whole(self) -> bool:
-        """Of each shard there are as many voters as there have to be, and no node has anything but what leaders say."""
+        """Whether every shard has the right number of voters, and nodes hold only the replicas that leaders list."""
         shards = await self.cluster.shards()
         running = self.cluster.running
         for row in shards:

@@ -1,8 +1,8 @@
-"""Every pruning keeps the verdict.
+"""The checker's pruning never changes the verdict.
 
-Goal: the search, with all that a model's `bind` drops, merges and narrows, says what trying every order says.
-Method: tiny random histories of each model, recorded from a made-up object with concurrent clients and lost answers,
-some with one answer changed; thousands of them, seeded. Both verdicts must occur often, or the test compares nothing.
+The search, including everything that a model's `bind` drops, merges and narrows, is compared with brute force on
+thousands of tiny seeded histories per model. They are recorded from a simulated object with concurrent clients and lost
+responses, and some have one result changed. Both verdicts must occur often, or the comparison proves nothing.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def test_the_search_agrees_with_trying_every_order(name: str) -> None:
 
 
 def _assert_orders_hold(model: Model, history: History) -> None:
-    """The linearization that the checker shows is one: legal in the plain model, in real time, nothing left out."""
+    """Assert that each reported linearization is legal in the plain model, respects real time and is complete."""
     for part in check(history, model).parts:
         assert part.result is not None and part.result.answer is Answer.LEGAL
         order = part.result.order
@@ -59,7 +59,7 @@ def _assert_orders_hold(model: Model, history: History) -> None:
 
 
 class Plain(Model):
-    """Nothing but initial, step and partition of another model: searched without any of its hints."""
+    """Wraps a model's initial, step and partition, so that the search runs without the model's hints."""
 
     def __init__(self, model: Model) -> None:
         self.initial = model.initial  # type: ignore[method-assign]
@@ -69,7 +69,7 @@ class Plain(Model):
 
 @pytest.mark.parametrize("name", KINDS)
 def test_the_hints_of_a_model_keep_the_verdict_of_longer_histories(name: str) -> None:
-    """Too long for every order: the search without hints is the judge, itself held to every order above."""
+    """These histories are too long for brute force, so the oracle is the search without hints, verified above."""
     kind = KINDS[name]
     model = model_named(kind.model)
     verdicts: Counter[bool | None] = Counter()
@@ -85,7 +85,7 @@ def test_the_hints_of_a_model_keep_the_verdict_of_longer_histories(name: str) ->
 
 
 def _drop_lost_observers(history: History) -> None:
-    """A plain model cannot say that a read without an answer says nothing."""
+    """Drop reads with an unknown outcome, because a plain model cannot mark them as uninformative."""
     history.operations = [one for one in history.operations if one.known or one.f not in READS]
 
 
@@ -110,7 +110,7 @@ def _with_a_lost_answer(rng: random.Random, history: History) -> None:
 
 @pytest.mark.parametrize("name", KINDS)
 def test_knowing_less_never_makes_a_valid_history_invalid(name: str) -> None:
-    """Widening an interval, dropping an observer, forgetting an answer, one after the other."""
+    """Repeatedly widen an interval, drop an observer or make an outcome unknown."""
     kind = KINDS[name]
     model = model_named(kind.model)
     checked = 0

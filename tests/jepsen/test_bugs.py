@@ -38,7 +38,7 @@ def test_a_bug_is_found(name: str) -> None:
 
 @pytest.mark.parametrize("name", BUGS)
 def test_a_bug_fits_the_code(name: str) -> None:
-    """So that a change of the code that a bug is put back into shows in milliseconds."""
+    """Detect within milliseconds that a code change has made a bug's patch inapplicable."""
     with all_applied(BUGS[name].patches + getattr(BUGS[name].world, "ground", ())):
         pass
 

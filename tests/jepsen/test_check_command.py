@@ -1,6 +1,6 @@
-"""`python -m jepsen check`: exit codes, the last line, bounds.
+"""`python -m jepsen check`: exit codes, the final JSON line and resource limits.
 
-Method: the command in this process by click's runner; once as a process of its own.
+The command runs in-process through click's runner, and once as a subprocess.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def test_as_a_process_of_its_own(tmp_path: Path) -> None:
 
 
 def _hard() -> History:
-    """Counters that were raised by different powers of two, with no answer, and a sum that they cannot make."""
+    """Build a slow case: adds of distinct powers of two with unknown outcomes, then a read of an impossible sum."""
     events = [Event(number, number, "invoke", "add", value=2 << number) for number in range(HARD)]
     events += [Event(HARD, HARD, "invoke", "read"), Event(HARD, HARD, "ok", "read", value=(4 << HARD) - 3)]
     return pair(events)
@@ -165,7 +165,7 @@ def test_out_of_memory_is_unknown() -> None:
 
 
 def test_what_is_unknown_does_not_hide_what_is_illegal() -> None:
-    """One part runs out of time; another one is illegal, whichever is looked at first."""
+    """One part times out and another is illegal. The verdict is invalid whichever is checked first."""
     for lines in (1, HARD * 2):
         history = _hard()
         for one in history.operations:

@@ -1,7 +1,7 @@
-"""What is shown of a violation is true, small, and all that is needed.
+"""A counterexample is correct, small and sufficient to show the violation.
 
-Method: made-up histories that are spoiled in one answer; the shrunk ones are judged by trying every order. Hand-written
-ones for the words.
+Generated histories with one wrong result are shrunk, and the outcome is verified by brute force. Scripted histories
+test the wording.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def test_the_core_is_illegal_alone_and_with_all_else_forgotten(name: str) -> Non
 
 @pytest.mark.parametrize("name", ["register", "few values", "unique", "lock"])
 def test_a_valid_history_without_its_past_is_valid_from_some_state(name: str) -> None:
-    """So what is illegal from every state is illegal with any past: what the counterexamples rely on."""
+    """Counterexamples rely on this: a suffix that is illegal from every state is illegal after any prefix."""
     kind = KINDS[name]
     model = model_named(kind.model)
     looked = 0
@@ -145,8 +145,8 @@ def test_a_long_value_keeps_both_ends() -> None:
 
 @pytest.mark.slow
 def test_a_contradiction_in_the_middle_of_a_long_history_is_found_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Little must be judged of much: the last answers before the violation suffice, and near ones are tried first."""
-    looks = itertools.count()  # at the clock, which are 20 ms of work apart; a real one depends on who else works here
+    """The last results before the violation suffice, and the nearest are tried first, so little has to be checked."""
+    looks = itertools.count()  # a fake clock that advances 20 ms per reading; a real one depends on machine load
     monkeypatch.setattr(counterexample, "_spent", lambda: next(looks) * 0.02)
     rng = random.Random(5)
     calls: list[tuple[str, Value, Value]] = []

@@ -26,7 +26,7 @@ def scheduler(seed: int, *, seconds: float = 1_000.0, slots: int = 2) -> FaultSc
 
 
 def play(one: FaultScheduler, strikes: int, cannot: str = "") -> list[str]:
-    """Two are at work all the time."""
+    """Run the scheduler with all of its slots busy, and return the names of the injected faults."""
     done: list[str] = []
     held = [one.take() for _ in range(one.slots)]
     while len(done) < strikes:
@@ -105,7 +105,7 @@ def test_it_stays_first_until_it_has_struck() -> None:
         assert picked.name == "kind-2"
         one.strikes["kind-2"].in_vain += 1
         one.put_back(picked, injected=False)
-        others = [one.take() for _ in range(3)]  # it waits a little
+        others = [one.take() for _ in range(3)]  # the no-op fault sits out a few picks
         assert one.slots == 1
         assert picked not in others[:2]
         for other in others[:2]:

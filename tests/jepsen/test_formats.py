@@ -1,6 +1,6 @@
-"""Reading and writing histories: what each format means, and that broken text is named with its line.
+"""Reading and writing histories: the meaning of each format, and line numbers in parse errors.
 
-Method: short texts in every format, the events of one of them cut at every byte.
+The tests use short texts in every format, and truncate one history at every byte.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
 
 
 def test_a_history_cut_at_any_byte_is_read_up_to_there() -> None:
-    """A crash cuts the last line. What was complete before counts, and what was open then has an unknown outcome."""
+    """A crash truncates the last line. Complete lines are kept, and operations still open get an unknown outcome."""
     whole = _written()
     for size in range(len(whole)):
         reader = Reader()
@@ -225,7 +225,7 @@ def test_a_fault_that_is_never_healed_lasts_to_the_end() -> None:
 
 
 def test_a_million_bytes_a_line_stream_through(tmp_path: Path) -> None:
-    """Lines are read one at a time; a value of a megabyte is fine."""
+    """Lines are read one at a time, and a 1 MB value is accepted."""
     path = tmp_path / "long"
     event = {"process": 0, "type": "invoke", "f": "write", "value": "x" * 1_000_000}
     path.write_bytes(msgspec.json.encode(event) + b"\n" + msgspec.json.encode({**event, "type": "ok"}) + b"\n")

@@ -1,7 +1,7 @@
-"""Anomalies of transactions on lists are found, named as Adya does, and nothing is called one that is none.
+"""The list-append checker finds anomalies, gives them Adya's names, and reports no false positives.
 
-Method: one hand-written history for each anomaly; random histories of a store that is strictly serializable, and of one
-that is not, judged by trying every order of whole transactions.
+Each anomaly has a scripted history. Random histories, both strictly serializable and not, are compared with a
+brute-force search over all orders of whole transactions.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CASES = 600
 
 
 def _history(*transactions: tuple[str, list[Step]]) -> History:
-    """All at the same time, each of its own process: only what they read orders them."""
+    """Build a history of concurrent transactions, one per process, so that only their reads order them."""
     events = [Event(n, n, "invoke", "txn", value=_asked(steps)) for n, (_, steps) in enumerate(transactions)]
     for n, (outcome, steps) in enumerate(transactions):
         events.append(Event(n, n, outcome, "txn", value=tuple(steps) if outcome == "ok" else _asked(steps)))
@@ -176,7 +176,7 @@ def _apply(states: dict[Value, Value], f: str, key: Value, value: Value) -> Valu
 
 
 def _spoil(rng: random.Random, history: History) -> None:
-    """One read forgets its end, or two of its elements change places."""
+    """Corrupt one read: drop its last element or swap its last two."""
     candidates = [one for one in history.operations if one.known]
     for one in rng.sample(candidates, len(candidates)):
         assert isinstance(one.output, tuple)
@@ -189,7 +189,7 @@ def _spoil(rng: random.Random, history: History) -> None:
 
 
 def _with_last_reads(history: History) -> History:
-    """A last transaction reads all lists, so that nothing stays unread."""
+    """Append a final transaction that reads all lists, so that every append is observed."""
     states: dict[Value, Value] = {}
     longest: dict[Value, tuple[Value, ...]] = {"x": (), "y": ()}
     for one in history.operations:
@@ -213,7 +213,7 @@ def _with_last_reads(history: History) -> History:
 
 
 def test_anomalies_are_reported_exactly_when_no_order_exists() -> None:
-    """If all that was appended is read at the end and no outcome is unknown, there is nothing that cannot be seen."""
+    """If every append is read at the end and no outcome is unknown, every anomaly is observable."""
     verdicts: Counter[bool] = Counter()
     for seed in range(CASES):
         rng = random.Random(f"lists {seed}")
@@ -229,7 +229,7 @@ def test_anomalies_are_reported_exactly_when_no_order_exists() -> None:
 
 
 def test_nothing_is_called_an_anomaly_that_is_none() -> None:
-    """With unknown outcomes and without last reads some anomalies cannot be seen; what is seen is still true."""
+    """Unknown outcomes and missing final reads hide some anomalies, but those reported must still be real."""
     found = 0
     for seed in range(CASES):
         rng = random.Random(f"unseen {seed}")

@@ -1,6 +1,6 @@
-"""The objects one by one: what each answer means, and how a model of one's own is added.
+"""The semantics of each model, and how to add a custom model.
 
-Method: tables of steps; short histories written by hand.
+The tests use tables of steps and short scripted histories.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def test_every_model_is_reachable_by_its_own_name() -> None:
 
 
 class Stack(Model):
-    """A model as anybody would add one: two methods. push value; pop -> value, or None when it was empty."""
+    """A minimal custom model with two methods: push value; pop -> value, or None if the stack was empty."""
 
     name = "stack"
 

@@ -40,8 +40,10 @@ def test_a_minority_is_struck_at_most(tmp_path: Path, count: int) -> None:
 
 
 async def test_replicas_are_moved_by_one_at_a_time_and_while_nobody_loses_any(tmp_path: Path) -> None:
-    """A shard had two replicas left once, of which one was lost: two moves had added the same one. And once more: the
-    placement driver had taken one off, too."""
+    """Guards against losing one of a shard's last two replicas.
+
+    A shard drops to two replicas if two moves add the same one, or if the placement driver also removes one.
+    """
     one = attack(tmp_path, 5)
     other = one.of(random.Random(2))
     cluster: Any = one.cluster
@@ -55,13 +57,13 @@ async def test_replicas_are_moved_by_one_at_a_time_and_while_nobody_loses_any(tm
             assert other.lose() == []
             async with other.moving() as too:
                 assert not too
-            assert other.lose() == []  # who may not does not end it for who may
+            assert other.lose() == []  # a rejected move does not release the active move's guard
 
     moved = asyncio.ensure_future(move())
     for _ in range(10):
         await asyncio.sleep(0)
     assert not moved.done()
-    assert other.lose() == []  # two of three are left
+    assert other.lose() == []  # only two of three replicas remain
     cluster.rows = [row | {"replicas": sound}]
     await moved
     (loser,) = other.lose()
@@ -75,7 +77,7 @@ async def test_nobody_loses_anything_before_the_last_one_is_whole_again(tmp_path
     (loser,) = one.lose()
     assert one.of(random.Random(2)).lose() == []
     assert not one.lose_new("newcomer")
-    assert one.pick() != []  # that may be down for a while, and loses nothing
+    assert one.pick() != []  # a node may still be taken down, since that loses no data
     cluster: Any = one.cluster
     sound = [{"role": "voter", "match": 10} for _ in range(3)]
     row = {"id": 1, "joint": False, "leader": "n1", "told_by": "n1", "applied": 10, "replicas": sound}
@@ -140,7 +142,7 @@ async def test_a_damaged_node_is_restarted_unless_it_loops_or_refuses(codes: lis
 
 
 class Syncing:
-    """The preloaded library of nodes that go on with whatever they wrote last."""
+    """A fake preload library, for nodes that keep running after a failed fsync."""
 
     def __init__(self) -> None:
         self.nodes = ["n1"]
@@ -170,7 +172,7 @@ async def test_a_node_that_goes_on_after_a_failed_sync_spoils_the_run(
     cluster.nodes["n1"].running = True
     nemesis = FailedFsync(shared)
     assert await nemesis.inject() == ["n1"]
-    await nemesis.heal()  # it had nothing to sync
+    await nemesis.heal()  # the node had nothing to sync
     assert killed == ["n1", "n1"]
     assert await nemesis.inject() == ["n1"]
     library.faults["sync_failed"] = 1.0

@@ -37,7 +37,7 @@ class Child:
         self._process = process
 
     def ask(self) -> tuple[float, float, float, int]:
-        """(wall clock, monotonic clock, seconds of a sync, its errno)"""
+        """Return (wall clock, monotonic clock, sync duration in seconds, sync errno)."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write("\n")

@@ -1,6 +1,6 @@
-"""The progress checker reports each broken demand, and nothing that the guarantee leaves open.
+"""The progress checker reports each violated requirement, and nothing that the guarantee allows.
 
-Method: histories by hand, in which n3 is sick since second 0 and shard 2 is the only one.
+The histories are scripted: n3 is faulty from second 0, and shard 2 is the only shard.
 """
 
 from __future__ import annotations

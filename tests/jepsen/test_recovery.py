@@ -17,7 +17,7 @@ from tests.jepsen.fake_nodes import Linked, Nodes
 
 
 class Healed(Nodes):
-    """Three nodes and two shards of the users. A client of its own; `refuses`: the key that takes no write."""
+    """A fake cluster of three nodes and two user shards that is also its own client. Writes to `refuses` fail."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, 3)
@@ -79,7 +79,7 @@ async def test_each_shard_of_the_users_has_to_take_a_write(tmp_path: Path) -> No
 async def test_a_replica_that_a_broken_invariant_has_stopped_spoils_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its node lives, and is ready: the others of the shard do the work."""
+    """The replica's node is alive and ready, and the shard's other replicas keep serving."""
     monkeypatch.setattr(base, "WHOLE_SECONDS_MAX", 0.1)
     cluster = Healed(tmp_path)
     run = await run_on(cluster, tmp_path)
@@ -98,7 +98,7 @@ async def test_a_node_that_had_ended_before_it_was_killed_and_removed_is_reporte
     for node in cluster.nodes.values():
         ended: Any = SimpleNamespace(returncode=1, wait=wait)
         node._process = ended
-    cluster.nodes["n1"].wanted = True  # nobody has told it to end
+    cluster.nodes["n1"].wanted = True  # the harness did not stop it
     await cluster.kill("n1", "n2")
     cluster.forget("n1")
     assert cluster.crashed() == ["n1: "]

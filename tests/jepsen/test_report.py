@@ -1,7 +1,7 @@
-"""The page that shows a history: whole, self-contained, with all data, and alive in a browser.
+"""The HTML report of a history is well-formed, self-contained and complete, and works in a browser.
 
-Method: the text of the page is parsed by Python's HTML parser; where a Chromium is installed, it runs the page and the
-document that results is looked at.
+Python's HTML parser parses the page. If Chromium is installed, it also runs the page and the tests inspect the
+resulting DOM.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def _page(history: History, **limits: Any) -> str:
 
 
 class Checker(HTMLParser):
-    """Every element that is opened is closed, in the right order."""
+    """Checks that every opened element is closed, in the right order."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -141,7 +141,7 @@ def test_a_page_for_ten_thousand_operations_is_about_a_megabyte(tmp_path: Path) 
 
 
 def _rendered(tmp_path: Path, text: str, fragment: str = "") -> str:
-    """The document as a browser has it once the page's script has run."""
+    """Return the DOM after a browser has run the page's script."""
     assert BROWSER is not None
     path = tmp_path / "page.html"
     path.write_text(text, encoding="utf-8")

@@ -23,7 +23,7 @@ from jepsen.real.namespaces import NetworkNamespace
 from jepsen.real.router import CLIENTS, OPERATORS, Router
 
 pytestmark = pytest.mark.skipif(namespaces.lacking() is not None, reason=str(namespaces.lacking()))
-QUIET_SECONDS = 0.1  # in which a cut link lets nothing through
+QUIET_SECONDS = 0.1  # how long to wait to confirm that a cut link delivers nothing
 WAIT_SECONDS = 10.0
 DELAY_SECONDS = 0.03
 
@@ -38,7 +38,7 @@ class Inbox(asyncio.DatagramProtocol):
 
 @dataclass
 class Post:
-    """A UDP socket somewhere."""
+    """A UDP socket in one of the namespaces."""
 
     transport: asyncio.DatagramTransport
     inbox: Inbox
@@ -66,7 +66,7 @@ class Rig:
 
 
 def bound(kind: socket.SocketKind, host: str) -> socket.socket:
-    """In the namespace of the thread that calls."""
+    """Bind a socket in the calling thread's namespace."""
     made = socket.socket(socket.AF_INET, kind)
     made.bind((host, PORT))
     made.setblocking(False)
@@ -96,7 +96,7 @@ async def set_up(folder: Path, check: Callable[[Rig], Awaitable[None]]) -> None:
 
 
 def on_a_network(folder: Path, check: Callable[[Rig], Awaitable[None]]) -> None:
-    """In a thread, which alone leaves the network of this process."""
+    """Run `check` in a new thread, so that only that thread leaves this process's network namespace."""
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: asyncio.run(set_up(folder, check))).result()
 
@@ -171,7 +171,7 @@ def test_a_connection_outlives_a_cut_and_is_the_kernels_own(tmp_path: Path) -> N
             await asyncio.sleep(QUIET_SECONDS)
             assert arrived.empty()
             await rig.router.heal()
-            assert await arrived.get() == b"after"  # the kernel sends it again
+            assert await arrived.get() == b"after"  # the kernel retransmits it
             writer.close()
             assert await reader.read() == b""
         server.close()

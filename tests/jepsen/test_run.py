@@ -84,7 +84,7 @@ def test_nothing_is_lost_though_disks_and_clocks_fail(tmp_path: Path) -> None:
 @pytest.mark.timeout(150)
 @NAMESPACES
 def test_real_packets_are_cut_and_lost_while_shards_split_and_merge(tmp_path: Path) -> None:
-    """Each fault strikes once; what the clients saw is right, by the library and by REST."""
+    """Each fault is injected once, and the histories of both the client library and REST are valid."""
     nemeses = "partition-one,partition-one-way,lossy,slow,split,merge,vanish"
     done = run(
         "--workload", "register,register-rest", "--nemesis", nemeses, "--first", "split", "--net", "netns",
@@ -150,7 +150,7 @@ def test_unknown_names_are_reported_with_the_known_ones() -> None:
     ],
 )
 def test_however_it_is_ended_nothing_is_left(tmp_path: Path, number: signal.Signals, net: str) -> None:
-    """Processes, mounts, loop devices, links. `disk-full` is there for the disks."""
+    """No processes, mounts, loop devices or links are left. `disk-full` makes the run create disks."""
     out = tmp_path / "out"
     with subprocess.Popen(
         command("--time", "60", "--nodes", "1", "--nemesis", "disk-full", "--net", net, "--out", str(out)),
@@ -172,7 +172,7 @@ def test_however_it_is_ended_nothing_is_left(tmp_path: Path, number: signal.Sign
         assert "interrupted" in rest
     deadline = time.monotonic() + LEFT_SECONDS_MAX
     while (left := _left_of(out)) and number == signal.SIGKILL and time.monotonic() < deadline:
-        time.sleep(0.05)  # the kernel takes it down
+        time.sleep(0.05)  # the kernel is still cleaning up
     assert not left
 
 
@@ -207,7 +207,7 @@ def _processes_of(folder: Path) -> list[str]:
 async def test_a_node_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, network=Switch(random.Random(7))) as cluster:
         assert cluster.crashed() == []
-        cluster.nodes["n1"].send(signal.SIGKILL)  # by nobody's order
+        cluster.nodes["n1"].send(signal.SIGKILL)  # not requested through the cluster
         await cluster.nodes["n1"].ended()
         (reported,) = cluster.crashed()
         assert reported.startswith("n1: ")
@@ -215,7 +215,7 @@ async def test_a_node_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_who_is_removed_permanently_stays_dead_though_it_is_just_being_started(tmp_path: Path) -> None:
-    """A rolling restart had begun to start it, and a run ended with that."""
+    """Guards against a run that fails because a rolling restart starts a node while it is being removed."""
     async with Cluster(tmp_path, 2, network=Switch(random.Random(7))) as cluster:
         await cluster.stop("n2")
         starts = asyncio.create_task(cluster.start("n2"))

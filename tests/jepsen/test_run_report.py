@@ -17,7 +17,7 @@ from jepsen.workloads import WORKLOADS
 
 
 def history(*steps: tuple[Any, ...]) -> History:
-    """Each step: (process, type, f, value, seconds)."""
+    """Build a history from steps of the form (process, type, f, value, seconds)."""
     return pair(
         Event(line=line, process=process, type=kind, f=f, key=0, value=freeze(value), time=int(seconds * NS))
         for line, (process, kind, f, value, seconds) in enumerate(steps, start=1)
@@ -102,7 +102,7 @@ def test_without_matplotlib_the_index_says_what_to_install(tmp_path: Path, monke
     [
         ([], ()),
         (fault("kill", 2.0, 3.0), ("kill",)),
-        (fault("pause", 0.0, 0.4), ("pause",)),  # over, but its consequences may not be
+        (fault("pause", 0.0, 0.4), ("pause",)),  # healed, but its effects may persist
     ],
 )
 def test_outages_and_the_faults_of_their_time(faults: list[tuple[Any, ...]], expected: tuple[str, ...]) -> None:

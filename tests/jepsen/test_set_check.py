@@ -1,4 +1,4 @@
-"""What became of the elements of a set. Method: a table of small histories, each with one fault."""
+"""The set checker's classification of elements, tested with a table of small histories with one fault each."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from jepsen.checker.history import Event, History, Value, pair
 from jepsen.checker.set_check import count
 
-Done = tuple[str, str, Value]  # outcome, f, value: one after the other, each of its own process
+Done = tuple[str, str, Value]  # (outcome, f, value); operations run sequentially, one per process
 
 
 def _history(*done: Done) -> History:

@@ -1,6 +1,6 @@
-"""Faults on the simulated cluster, done by hand: what each of them does, and that the cluster becomes whole again.
+"""The effect of each fault on the simulated cluster, and the cluster's recovery from it.
 
-Method: a cluster without delay or loss; the very moment and place of the fault is chosen by the test, not by a seed.
+The cluster has no delay or loss. The test, not a seed, chooses when and where each fault is injected.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ from tests.jepsen.simulations import flushed, in_cluster, write
 
 
 def test_a_damaged_record_of_the_members_is_healed() -> None:
-    """The node's own background work is the first to read it: it must not end by that, again at each start, but have
-    the replica recreated."""
+    """A background task reads the record first. The node must recreate the replica, not exit on every start."""
 
     async def damage(cluster: SimCluster, attack: Attack) -> None:
         await flushed(cluster)
@@ -47,7 +46,7 @@ def test_a_damaged_record_of_the_members_is_healed() -> None:
 
 
 def test_a_damaged_entry_from_which_the_flushed_state_goes_on_is_no_loss() -> None:
-    """The state has what the entry says, and more follows: the node starts, and is healed where it has lost more."""
+    """The flushed state covers the entry and later entries follow. The node starts and recovers any other loss."""
 
     async def damage(cluster: SimCluster, attack: Attack) -> None:
         await write(cluster, 5)
@@ -106,7 +105,7 @@ def test_a_node_with_a_damaged_file_starts_again_by_itself(lost: bytes) -> None:
     ("error", "complaints"), [(Unavailable("this node does not lead it"), 0), (ValueError("a bug"), 1)]
 )
 def test_what_the_administration_says_when_nobody_waits_any_more(error: Exception, complaints: int) -> None:
-    """A refusal may come late; whatever else it raises is reported as always."""
+    """A rejection that arrives after the timeout is ignored. Any other exception is still reported."""
 
     async def fail() -> None:
         await asyncio.sleep(ADMIN_SECONDS_MAX + 1.0)
@@ -122,14 +121,14 @@ def test_what_the_administration_says_when_nobody_waits_any_more(error: Exceptio
 
 
 def test_nobody_loses_anything_before_a_move_is_whole() -> None:
-    """The placement driver may have taken one replica off a shard that had one too many, and the move another one: a
-    node that was killed permanently then took the majority with it."""
+    """The placement driver and the move may each remove a replica from an over-replicated shard. Permanently killing a
+    node at that point would destroy the majority."""
 
     async def move(cluster: SimCluster, attack: Attack) -> None:
         await cluster.start_until_it_serves(cluster.join(), forget=Forget.NEVER)
         fault, other = FAULTS["move"](attack, random.Random(1)), FAULTS["wipe"](attack, random.Random(2))
         moved = None
-        while moved is None:  # a shard is drawn, and the meta group is everywhere
+        while moved is None:  # the shard is random, and the meta group is already on every node
             moved = await fault.inject()
         assert isinstance(moved, list)
         assert moved[3] == ["done", "done"]
@@ -170,8 +169,8 @@ def test_a_node_is_killed_when_it_has_just_stopped() -> None:
 
 
 def test_a_cut_hides_only_as_long_as_it_lasts_that_a_process_has_died() -> None:
-    """A machine resets a connection of which it knows nothing. A node's forwarded reads waited for their deadline, each
-    of them, in a cluster that was whole again."""
+    """A machine resets connections that it does not know. Otherwise each forwarded read would wait for its deadline
+    even after the cluster has recovered."""
 
     async def kill(cluster: SimCluster, attack: Attack) -> None:
         caller = cluster.machines["n1"].node
@@ -192,7 +191,7 @@ def test_a_cut_hides_only_as_long_as_it_lasts_that_a_process_has_died() -> None:
 
 
 def test_a_node_that_has_joined_must_not_end_by_itself() -> None:
-    """Though it may while it is refused."""
+    """A node may exit only while its join is being rejected."""
 
     async def end(cluster: SimCluster, attack: Attack) -> None:
         fault = FAULTS["membership"](attack, random.Random(1))
@@ -206,7 +205,7 @@ def test_a_node_that_has_joined_must_not_end_by_itself() -> None:
 
 
 def test_nothing_is_whole_while_nobody_can_be_seen() -> None:
-    """Or a second node may lose what it has before the first has regained it."""
+    """Otherwise a second node could lose its data before the first has recovered."""
 
     async def darken(cluster: SimCluster, attack: Attack) -> None:
         await write(cluster, 5)
@@ -231,7 +230,7 @@ def test_a_wiped_node_is_another_one_under_its_name() -> None:
 
 
 def test_a_node_whose_disk_hangs_leads_nothing_until_it_is_well() -> None:
-    """And the placement driver, which spreads the leaders, knows."""
+    """The placement driver, which balances leaders, also knows that the node may not lead."""
 
     async def hang(cluster: SimCluster, attack: Attack) -> None:
         sick = cluster.leader(DEFAULT_SHARD)

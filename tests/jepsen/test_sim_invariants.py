@@ -1,5 +1,4 @@
-"""What watches the simulated cluster sees what it is there for: each invariant is broken by hand, and must be
-reported."""
+"""The simulation's invariant checker reports each invariant that a test deliberately breaks."""
 
 from __future__ import annotations
 
@@ -64,7 +63,7 @@ def test_a_shard_that_was_taken_in_is_over_and_no_other_one() -> None:
     with pytest.raises(Broken, match="an overlap"):
         ranges.check()
     ranges.freeze(3, 20, 2)
-    ranges.freeze(3, 15, None)  # a replica that is behind
+    ranges.freeze(3, 15, None)  # a lagging replica
     ranges.check()
     assert list(ranges.newest) == [2]
 

@@ -1,6 +1,6 @@
-"""A failing plan is made small: what is left out is what was not needed, in few runs; a plan is a file.
+"""The shrinker removes the unneeded parts of a failing plan in few runs, and a plan can be saved to a file.
 
-Method: plans are run by a table that says which of them fail, so that it is known what the smallest is.
+A predicate decides which plans fail, in place of a simulation, so the smallest failing plan is known.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def whole_plan() -> Plan:
 
 
 def shrunk(fails: Callable[[Plan], bool], *, kind: str = "history") -> tuple[Plan, int]:
-    """The smallest plan, and how many were run for it."""
+    """Return the smallest failing plan and the number of runs needed to find it."""
     shrinker = Shrinker(
         result_of(whole_plan(), fails=True),
         lambda plan: result_of(plan, fails=fails(plan), kind=kind),
@@ -51,7 +51,7 @@ def test_one_fault_and_two_operations_are_left_of_all() -> None:
 
 
 def test_what_is_left_is_what_it_was() -> None:
-    """An operation keeps its moment and a fault its generator, whatever is left out beside them."""
+    """An operation keeps its time and a fault its random generator, whatever else is removed."""
     plan = whole_plan()
     half = plan.keeping(strikes=plan.strikes[::2], steps=plan.steps[::2])
     assert set(half.strikes) <= set(plan.strikes)

@@ -1,6 +1,6 @@
-"""The simulation: the same seed is the same run, good seeds are good, and a bad one is made small, kept and replayed.
+"""The simulation is deterministic, good seeds pass, and a failing seed is shrunk, saved and replayed.
 
-That it finds bugs at all is what test_bugs shows.
+test_bugs shows that the simulation finds bugs.
 """
 
 from __future__ import annotations
@@ -65,8 +65,10 @@ def digest(result: Result) -> str:
 
 
 def test_a_seed_is_one_history_in_any_process() -> None:
-    """To the byte: in this process, and in another one with another hash seed, where another seed has run before.
-    Between them they have the faults that recreate nodes, and the workload that speaks REST."""
+    """Histories are byte-identical in a process with a different hash seed that runs the seeds in another order.
+
+    Together the runs cover the faults that recreate nodes, and the REST workload.
+    """
     code = (
         "from tests.jepsen.test_simulate import RUNS, digest, run_briefly\n"
         "print(*[digest(run_briefly(*run)) for run in reversed(RUNS)])"
@@ -83,7 +85,7 @@ def test_a_seed_is_one_history_in_any_process() -> None:
 
 @pytest.mark.parametrize("workload", ["register", "txn-bank", "lock", "etcd", "archive"])
 def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that restarts applied as many entries a turn as this machine had time for."""
+    """Guards against real time limiting how many entries a restarting node applies per iteration."""
 
     def look(*_: object) -> float:
         pytest.fail("this clock is another one in each run")
@@ -91,7 +93,7 @@ def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: p
     for clock in ("perf_counter", "monotonic", "monotonic_ns", "clock_gettime", "clock_gettime_ns", "time_ns"):
         monkeypatch.setattr(time, clock, look)
     monkeypatch.setattr(SystemClock, "perf", look)
-    monkeypatch.setattr(Simulation, "_judge", lambda *_: [])  # it may take so many seconds, whatever they hold
+    monkeypatch.setattr(Simulation, "_judge", lambda *_: [])  # the checker's time limit uses the real clock
     result = run_briefly(4, (workload,), ("restart", "kill-all"))
     assert result.valid is True, result.problems
     assert result.faults
@@ -99,7 +101,7 @@ def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: p
 
 @pytest.mark.parametrize("workload", SIMULATED)
 def test_good_seeds_are_good(workload: str) -> None:
-    """And what was seen of the replicas' states was compared."""
+    """The run must also have compared the replicas' states."""
     result = run_briefly(1, (workload,), ALL)
     assert result.valid is True, result.problems
     assert result.operations > len(result.plan.finals)
@@ -110,8 +112,10 @@ def test_good_seeds_are_good(workload: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_whatever_changes_a_cluster_is_done_to_it_under_load() -> None:
-    """All of it may strike in each seed, two at once; in one or the other each does, and takes effect: a split that was
-    refused does not count, nor the end of a placement driver that was doing nothing."""
+    """Every seed enables all of these faults, two at a time, and each must take effect in some seed.
+
+    A rejected split does not count, nor does killing an idle placement driver.
+    """
     struck: Counter[str] = Counter()
     for seed in range(1, 31):
         drawn = swarm.draw(seed, ("register", "set", "scan"), CHANGES)
@@ -125,7 +129,7 @@ def test_whatever_changes_a_cluster_is_done_to_it_under_load() -> None:
 
 
 def test_overlapping_faults_of_one_kind_each_end_in_the_history() -> None:
-    """One that never ends would excuse whatever follows it."""
+    """A fault with no recorded end would excuse every later failure."""
     result = run_briefly(1, ("register",), ("partition-clients",), rate=5.0)
     first, second, *_ = faults = simulation._history(result.histories["register"]).annotations
     assert second.begin < first.end
@@ -133,13 +137,13 @@ def test_overlapping_faults_of_one_kind_each_end_in_the_history() -> None:
 
 
 def test_a_snapshot_whose_sender_has_died_takes_no_place_from_others() -> None:
-    """A node with three such ones got no other snapshot any more."""
+    """Guards against three abandoned snapshots blocking all further snapshots to a node."""
     run = BUGS["half-a-snapshot"].attempt(30, broken=False)
     assert not run.why
 
 
 def test_clients_find_a_cluster_of_whose_founders_none_is_left() -> None:
-    """Each of three nodes dies permanently, one after the other; who comes then asks those that took their places."""
+    """All three initial nodes die permanently in turn. New clients must then use their replacements."""
     drawn = swarm.draw(1, ("scan",), ("kill-for-ever",))
     drawn = dataclasses.replace(drawn, **{**SHORT, "nodes": 3, "fault_seconds": 30.0, "rate": 10.0})
     result = run_plan(plan.draw(drawn, SIMULATED, SECONDS))
@@ -149,7 +153,7 @@ def test_clients_find_a_cluster_of_whose_founders_none_is_left() -> None:
 
 @pytest.mark.parametrize("seed", [2, 3])
 def test_founders_whose_clocks_are_far_apart_agree(seed: int) -> None:
-    """A founder's clock must not be a part of the state: one replica refused as too old what others did."""
+    """The state must not depend on an initial node's clock, or one replica rejects as too old what others apply."""
     result = run_briefly(seed, ("stale",), (), skew_ms=60_000)
     assert result.valid is True, result.problems
 
@@ -158,7 +162,7 @@ def test_founders_whose_clocks_are_far_apart_agree(seed: int) -> None:
     ("workload", "broken"), [("register", False), ("register", True), ("etcd", False), ("register-sync", True)]
 )
 def test_a_run_leaves_nothing_of_its_world_behind(workload: str, broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Thousands of seeds go through one process. All of a world knows its loop, so whatever is kept keeps that, too."""
+    """One process runs thousands of seeds. Everything in a run references its loop, so any leak retains the loop."""
     worlds: list[weakref.ref[VirtualLoop]] = []
 
     def loop() -> VirtualLoop:
@@ -168,7 +172,7 @@ def test_a_run_leaves_nothing_of_its_world_behind(workload: str, broken: bool, m
 
     monkeypatch.setattr(simulation, "VirtualLoop", loop)
     if broken:
-        monkeypatch.setattr(simulation, "PROGRESS_SECONDS_MAX", -1.0)  # it breaks off in the middle of its work
+        monkeypatch.setattr(simulation, "PROGRESS_SECONDS_MAX", -1.0)  # abort the run midway
     result = run_briefly(3, (workload,), ("kill",), fault_seconds=2.0)
     assert result.valid is not broken
     assert [world() for world in worlds] == [None]
@@ -176,7 +180,7 @@ def test_a_run_leaves_nothing_of_its_world_behind(workload: str, broken: bool, m
 
 
 def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What clients saw is right: all their writes were refused, and reads are answered to the end."""
+    """The histories are valid, because the writes fail definitely and the reads keep succeeding."""
     apply = ExactlyOnce.apply
     no = Failure(int(Code.UNAVAILABLE), "permanently")
 
@@ -230,7 +234,7 @@ def test_the_command_reports_shrinks_and_replays(tmp_path: Path, monkeypatch: py
     assert "--seeds 3 --workload register,idempotence --nemesis kill,partition-one," in bad.output
     file = tmp_path / "seed-3.plan.json"
     smallest = Plan.decode(file.read_bytes())
-    assert not smallest.strikes  # it needs no fault
+    assert not smallest.strikes  # the bug needs no fault
     assert not smallest.steps
     assert smallest.seconds < 2.0
     history = next(tmp_path.glob("seed-3-*.jsonl")).read_bytes()
@@ -266,7 +270,7 @@ def test_ctrl_c_ends_it_and_its_processes_at_once(
                 assert time.monotonic() < until
                 time.sleep(0.02)
             end(process.pid, number)
-            reported, _ = process.communicate(timeout=20)  # the end of its output: nobody else has it open any more
+            reported, _ = process.communicate(timeout=20)  # EOF means that no worker still holds the pipe
         except BaseException:
             os.killpg(process.pid, signal.SIGKILL)
             raise
@@ -276,7 +280,7 @@ def test_ctrl_c_ends_it_and_its_processes_at_once(
 
 
 def _answer_nothing(self: Reads, state: ReadState, now_ms: int = 0) -> None:
-    """No read is ever answered: the demand for progress sees it."""
+    """Drop every read, which the progress check must detect."""
 
 
 def test_damage_that_stops_a_node_inside_a_callback_is_judged_once(monkeypatch: pytest.MonkeyPatch) -> None:

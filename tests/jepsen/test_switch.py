@@ -20,9 +20,9 @@ from jepsen.real.links import CLIENT
 from jepsen.real.switch import Switch
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the switch asks Linux who owns a connection")
-QUIET_SECONDS = 0.15  # in which a cut link lets nothing through
+QUIET_SECONDS = 0.15  # how long to wait to confirm that a cut link delivers nothing
 WAIT_SECONDS = 10.0
-# It connects when it is told to: before that the switch does not know whose process it is.
+# The dialer connects only on command, because the switch must first learn which node owns its pid.
 DIALER = """
 import socket, sys
 host, port = sys.argv[1], int(sys.argv[2])
@@ -44,7 +44,7 @@ class Rig:
 
 @pytest.fixture
 async def rig() -> AsyncIterator[Rig]:
-    """The node "echo" is known at one address and listens at another one."""
+    """Set up an "echo" node that advertises one address and listens on another."""
     switch = Switch(random.Random(1))
     server: asyncio.Server
 
@@ -127,7 +127,7 @@ async def test_a_slow_link_takes_its_time_and_keeps_the_order(rig: Rig) -> None:
 
 
 async def test_a_nodes_own_connections_are_distinguished_from_those_of_clients(rig: Rig) -> None:
-    """Only the child's link is cut; this process's goes on."""
+    """Only the child's link is cut. This process's link keeps working."""
     await rig.switch.open("echo", 1)
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-c", DIALER, rig.known_as[0], str(rig.known_as[1]),
@@ -168,7 +168,7 @@ class Inbox(asyncio.DatagramProtocol):
 
 
 async def test_datagrams_are_carried_both_ways_and_dropped_on_a_cut_link() -> None:
-    """The receiver sees the sender at the address by which it is known, so its answers find back."""
+    """The receiver sees the sender's advertised address, so its replies reach the sender."""
     switch = Switch(random.Random(1))
     loop = asyncio.get_running_loop()
     known = {}

@@ -101,7 +101,7 @@ def test_a_delete_that_nobody_answered_takes_nothing_that_is_put_long_after_it()
 
 
 def test_there_is_always_something_to_scan() -> None:
-    """For as long as a run may last: ranges are deleted all the time."""
+    """Keys remain throughout the longest run, although ranges are deleted continually."""
     workload = WORKLOADS["scan"](random.Random(1))
     there: set[int] = set()
     for number in range(1, 18_001):
@@ -159,7 +159,7 @@ def stale(value: int, revision: int, age: float, begin: int, end: int, asked: fl
         (stale(1, 10, 0.4, 1_700, 1_701), "misses 2"),
         (stale(0, 0, 0.4, 3_000, 3_001), "misses"),
         (stale(2, 20, 0.6, 3_000, 3_001), "reports an age"),
-        (stale(2, 20, 0.6, 3_000, 3_200), None),  # it asked the leader first, which took 200 ms
+        (stale(2, 20, 0.6, 3_000, 3_200), None),  # the node asked the leader first, which took 200 ms
         (stale(9, 20, 0.1, 3_000, 3_001), "never written: 9"),
         ([*stale(2, 20, 0.1, 3_000, 3_001), *stale(1, 20, 0.1, 3_002, 3_003, 5.0)], "revision 20"),
         ([*stale(2, 20, 0.1, 3_000, 3_001), *stale(2, 21, 0.1, 3_002, 3_003)], "at revisions 20 and 21"),
@@ -173,7 +173,7 @@ def test_stale_reads(reads: list[tuple[Any, ...]], complaint: str | None) -> Non
 
 @pytest.mark.parametrize("name", ["register", "register-rest", "set", "counter"])
 def test_each_key_that_was_ever_used_is_read_in_the_end(name: str) -> None:
-    """Others have taken the places of most by then."""
+    """Most keys have been replaced by newer ones by the end of the run."""
     workload = WORKLOADS[name](random.Random(1))
     used = {workload.next().key for _ in range(2_000)}
     assert len(used) > 10

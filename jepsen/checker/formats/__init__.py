@@ -39,7 +39,7 @@ def guess(path: Path) -> str:
 
 
 def read(path: Path, format: str | None = None) -> History:
-    """The history in a file. Raises HistoryError (with a line number), and OSError where the file cannot be read."""
+    """Read a history from a file. Raises HistoryError (with a line number), or OSError if the file is unreadable."""
     name = format or guess(path)
     assert name in FORMATS, name
     reader = jsonl.Reader()

@@ -27,7 +27,7 @@ LINE_BYTES_MAX = 16 << 20
 
 
 class HistoryWriter:
-    """Writes events as they happen. A line is one write, so a killed process leaves at most one cut line."""
+    """Writes events as they happen, one write per line, so a killed process leaves at most one truncated line."""
 
     def __init__(self, file: IO[bytes], **header: object) -> None:
         self._file = file

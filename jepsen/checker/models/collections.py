@@ -142,7 +142,7 @@ class CounterModel(Model):
 
 
 class _Growing(CounterModel):
-    """A counter that is never lowered."""
+    """A counter that never decreases."""
 
     def reachable(self, state: State, observer: Operation) -> bool:
         assert isinstance(state, int)

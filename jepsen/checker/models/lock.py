@@ -11,7 +11,7 @@ HELD = "held"
 
 
 class Lock(Model):
-    """acquire [owner] needs the lock free, release [owner] needs it held (by that owner, if one is named)."""
+    """acquire [owner] requires a free lock; release [owner] requires it to be held (by that owner, if given)."""
 
     name = "lock"
     functions = frozenset({"acquire", "release"})
@@ -68,7 +68,7 @@ class MultiRegister(Model):
         return all(kind == "read" for kind, _, _ in self._steps(operation))
 
     def partition(self, operation: Operation) -> Hashable:
-        """All registers are one part: a transaction may touch several."""
+        """Put all registers in one part, because a transaction may touch several."""
         return None
 
     def bind(self, operations: Sequence[Operation]) -> Bound:

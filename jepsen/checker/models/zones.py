@@ -20,7 +20,7 @@ from jepsen.checker.model import Impossible, Intervals
 
 @dataclass(slots=True)
 class Zone:
-    """The register held `value` at all moments between two positions, exclusive."""
+    """An open interval of positions throughout which the register held `value`."""
 
     begin: int
     end: int

@@ -16,12 +16,12 @@ LOOKS_MAX = 15
 NODES_MAX = 7
 SHARDS_MAX = 24
 MERGE_PATH = "/v1/shards/{id}/merge"
-MERGE_SECONDS_MAX = 20.0  # the replicas of one may have to be moved
+MERGE_SECONDS_MAX = 20.0  # a merge may first have to move one shard's replicas
 CHANGE_SECONDS_MAX = 10.0
 DEAD_AFTER_SECONDS = 3.0
 """Shortened from the production default of minutes."""
 NEWCOMER = "a newcomer"
-"""Stands for the node that joins, whose name is not known before."""
+"""Placeholder for the joining node, whose name is not known in advance."""
 
 
 def history_details(status: int, *what: object) -> list[object] | None:
@@ -50,7 +50,7 @@ class Transfer(Nemesis):
 
 
 class Move(Nemesis):
-    """A replica goes to a node that has none of its shard, and another one leaves."""
+    """Moves a replica to a node that holds no replica of that shard."""
 
     name = "move"
     seconds = (0.0, 0.0)
@@ -111,7 +111,7 @@ class Membership(Nemesis):
 
 
 class Split(Nemesis):
-    """A shard is cut in two, at a key that clients use or in the middle of its data."""
+    """Splits a shard, either at a key that clients use or in the middle of its data."""
 
     name = "split"
     seconds = (0.0, 0.0)
@@ -160,7 +160,7 @@ class Merge(Split):
         path = MERGE_PATH.replace("{id}", str(shard))
         status, answer = await self.cluster.ask(through, path, method="POST", body={}, seconds=MERGE_SECONDS_MAX)
         if status == 200 and answer["absorbed"] != other:
-            other = answer["absorbed"]  # they had been merged or split meanwhile
+            other = answer["absorbed"]  # a concurrent split or merge changed the neighbour
         return history_details(status, shard, other)
 
     async def _halves(self) -> list[tuple[int, int]]:
@@ -207,7 +207,7 @@ def keys_to_cut_at(rng: random.Random) -> list[str]:
 
 
 def cuts(rows: list[dict[str, Any]], keys: list[str]) -> list[tuple[int, str]]:
-    """Shards, each with a key that lies within."""
+    """Return (shard id, key) for each key that lies strictly inside a shard's range."""
     return [
         (row["id"], key)
         for row in rows

@@ -205,7 +205,7 @@ class Degraded(Nemesis):
 
 
 class Slow(Degraded):
-    """All links, or those of one node, take longer."""
+    """Adds latency to all links, or to those of one node."""
 
     name = "slow"
 

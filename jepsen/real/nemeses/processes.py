@@ -16,7 +16,7 @@ STROBE_SECONDS = 2.0
 
 
 class Kill(Nemesis):
-    """SIGKILL of a minority; started again after the fault, sometimes killed again while it starts."""
+    """SIGKILL of a minority. The nodes are restarted afterwards, and sometimes killed again during startup."""
 
     name = "kill"
     takes_nodes = True
@@ -70,7 +70,7 @@ class KillAll(Nemesis):
 
 
 class Pause(Nemesis):
-    """SIGSTOP of a minority: half to ten times an election's time-out."""
+    """SIGSTOP of a minority, for 0.5 to 10 election timeouts."""
 
     name = "pause"
     seconds = (0.5, 10.0)
@@ -110,11 +110,11 @@ class Restart(Nemesis):
             if self.attack.busy:
                 break
             if name not in self.cluster.nodes:
-                continue  # removed while the ones before it were restarted
+                continue  # removed while earlier nodes were restarting
             self.attack.busy.add(name)
             try:
                 code = await self.cluster.stop(name)
-                if code not in (0, -signal.SIGTERM):  # the signal itself ends one that has only just begun to start
+                if code not in (0, -signal.SIGTERM):  # early in startup, a node has no SIGTERM handler yet
                     raise ClusterError(f"{name} exited with {code} during a graceful stop")
                 await self.cluster.start(name)
                 await self.cluster.wait_ready()
@@ -125,7 +125,7 @@ class Restart(Nemesis):
 
 
 class Clock(Nemesis):
-    """The wall clock of a node jumps by up to an hour either way, runs fast or slow, or jumps to and fro (strobe)."""
+    """Makes a node's wall clock jump by up to an hour either way, drift, or jump back and forth (strobe)."""
 
     name = "clock"
     seconds = (1.0, 6.0)
@@ -163,7 +163,7 @@ class Clock(Nemesis):
         return [name, "jump", offset]
 
     async def heal(self) -> None:
-        """A jump sometimes stays: nothing promises that a clock is ever set right."""
+        """Stop the drift, but sometimes keep the offset: a real clock may never be corrected."""
         clocks = self.attack.machine.preload
         for name in clocks.nodes:
             clocks.set(name, "clock_drift", 0.0)

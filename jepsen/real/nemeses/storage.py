@@ -62,7 +62,7 @@ class Loss(Nemesis):
 
 
 class Wipe(Loss):
-    """The disk is empty: the node comes back as another one under the same name."""
+    """Erases a node's data. The node rejoins as a new member under the same name."""
 
     name = "wipe"
     seconds = (0.5, 3.0)
@@ -162,7 +162,7 @@ class BadPage(Damage):
 
 
 class OnDisk(Nemesis):
-    """Needs a disk of its own for each node."""
+    """Base class of the faults that need a separate disk for each node."""
 
     def lacking(self) -> str | None:
         return disk.lacking()
@@ -178,7 +178,7 @@ class OnDisk(Nemesis):
 
 
 class DiskFull(OnDisk):
-    """A node's disk fills up, to several degrees; then there is room again."""
+    """Fills a node's disk to one of several levels, then frees the space."""
 
     name = "disk-full"
     seconds = (3.0, 8.0)
@@ -198,11 +198,11 @@ class DiskFull(OnDisk):
 
     def _fill(self, leave: int) -> object:
         for name in self._full:
-            self.cluster.nodes[name].wanted = leave > 0  # a commit that finds no room ends the process
+            self.cluster.nodes[name].wanted = leave > 0  # the process exits if a commit finds no space
             try:
                 self.disk(name).fill(leave)
             except OSError:
-                pass  # the last blocks were taken by the file's own description: it is full all the same
+                pass  # the file's own metadata took the last blocks; the disk is full anyway
         return [*self._full, leave // MIB] if self._full else None
 
     async def heal(self) -> None:
@@ -216,7 +216,7 @@ class DiskFull(OnDisk):
 
 
 class LostWrites(OnDisk):
-    """The power fails, for one node or for all: what was written and not synced is gone."""
+    """Cuts the power of one node or of all nodes, which discards unsynced writes."""
 
     name = "lost-writes"
     seconds = (0.0, 3.0)
@@ -233,7 +233,7 @@ class LostWrites(OnDisk):
         else:
             self._down = self.attack.pick(1, everybody)
         for name in self._down:
-            self.cluster.nodes[name].wanted = False  # whoever notices ends by itself
+            self.cluster.nodes[name].wanted = False  # a node that notices the disk failure exits on its own
             self.disk(name).cut_power()
         await self.cluster.kill(*self._down)
         return self._down or None
@@ -251,7 +251,7 @@ class LostWrites(OnDisk):
 
 
 class Sync(Nemesis):
-    """Needs a library in the nodes' processes."""
+    """Base class of the fsync faults, which need a library preloaded into the nodes."""
 
     def lacking(self) -> str | None:
         return preload.lacking()
@@ -364,8 +364,11 @@ class StallState(Stall):
 
 
 async def start_or_replace(cluster: Cluster, name: str) -> None:
-    """Start a node that has lost data. One with damaged files replaces its former member by itself. One with an empty
-    disk cannot tell who it was, so the member is removed first, as an operator would do."""
+    """Start a node that has lost data.
+
+    A node with damaged files replaces its former member automatically. A node with an empty disk has lost its identity,
+    so the member is removed first, as an operator would do.
+    """
     if not cluster.nodes[name].data.exists():
         await cluster.remove_member(name)
 
@@ -382,7 +385,7 @@ async def supervise(cluster: Cluster, name: str, done: Callable[[], Awaitable[bo
     async def start() -> None:
         await cluster.kill(name)
         await cluster.start(name)
-        node.wanted = False  # it may end by itself
+        node.wanted = False  # it may exit on its own
 
     async def is_over() -> bool:
         nonlocal crashes

@@ -31,7 +31,7 @@ class Attack:
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
-        self.busy: dict[str, None] = {}  # nodes under some fault
+        self.busy: dict[str, None] = {}  # nodes affected by a fault
         self.losing: dict[str, None] = {}  # nodes that have lost data or are about to
         self.damaged: str | None = None  # node with corrupted files, which may be detected at any later time
 

@@ -21,7 +21,7 @@ from kvstore.storage.memory import MemoryDisk
 from kvstore.storage.memory_env import MemoryEnvironment
 
 FLIPS_MAX = 8
-AGE_SECONDS_MAX = 3.0  # of what a page goes back to
+AGE_SECONDS_MAX = 3.0  # age of the older version that a page reverts to
 
 
 class SlowDisk(Fault):
